@@ -13,7 +13,14 @@ pub const COUNTS_PEOPLE: &str = "counts-people";
 pub const SIZE_REQUEST: &str = "size-request";
 /// Name of an empty vector that adds the differences from earlier runs to the counts of a size round.
 pub const DIFFERENCE_REQUEST: &str = "difference-request";
-/// Name of the vector with the sums of those counts, as packed 64-bit integers.
+/// Name of an empty vector that asks whether a site accepts the run, before any site sends a sum. The answer is one word,
+/// which is 1 if the site has left out rows since the size round.
+pub const AGREEMENT_REQUEST: &str = "agreement-request";
+/// Name of an empty vector that adds the flags of hidden cells to the first sums, and the differences in cells to those of
+/// [`DIFFERENCE_REQUEST`].
+pub const CELL_REQUEST: &str = "cell-request";
+/// Name of the vector with the sums of a size round, as packed 64-bit integers. The number of that round follows any
+/// differences in cells.
 pub const POOLED_COUNTS: &str = "pooled-counts";
 /// The `algorithm` in the summary of an analysis. Its `model` is the kind of analysis.
 pub const ALGORITHM: &str = "analysis";
@@ -55,7 +62,8 @@ pub fn unpack(vector: &[f32]) -> Result<&[u8], MalformedVector> {
 /// Returns whether the sites receive the stored vector with this name, in addition to a question's body.
 pub fn accompanies_question(name: &str) -> bool {
     name.starts_with(BLOCK_PREFIX)
-        || [COUNTS_PEOPLE, SIZE_REQUEST, DIFFERENCE_REQUEST, POOLED_COUNTS].contains(&name)
+        || [COUNTS_PEOPLE, SIZE_REQUEST, DIFFERENCE_REQUEST, AGREEMENT_REQUEST, CELL_REQUEST, POOLED_COUNTS]
+            .contains(&name)
 }
 
 /// Returns the vectors of a question. The names of its blocks sort in their order.

@@ -4,21 +4,24 @@
 //! of the model and the others are deleted, so no raw sum outlives a finished analysis. A shared result
 //! is a second vector, because a worker can download any vector whose digest it knows.
 
-use super::{BlobStore, InitialModelError, RunRecord, StoreError};
+use super::{BlobStore, InitialModelError, RunRecord, StoreError, screening::ScreeningRound};
 use algorithms::{MODEL, Vectors};
-use analyses::{Report, State, Step};
+use analyses::{Report, State, Step, disclosure::HiddenCells};
 use causes::{Code, Note, Severity, legacy};
 use privacy::{NoisePlan, PrivacySpec};
 use proto::{
     analysis::{
-        COUNTS_PEOPLE, MalformedVector, POOLED_COUNTS, SIZE_REQUEST, pack, parse_question, question_vectors,
+        CELL_REQUEST, COUNTS_PEOPLE, MalformedVector, POOLED_COUNTS, pack, parse_question, question_vectors,
         unpack,
     },
     digest::Digest,
 };
 use serde::{Deserialize, Serialize};
 use spec::{PlannedAnalysis, SpecError};
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 /// Name of the vector with the state that only the coordinator sees.
 const RETAINED: &str = "retained";
@@ -40,6 +43,9 @@ pub struct AnalysisProgress {
     pub notes: Vec<Note>,
     /// The workers that had the data but could not take part in the first round, with their reasons.
     pub excluded: BTreeMap<String, String>,
+    /// The positions of the flags that any site has set in [`HiddenCells`].
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub hidden: BTreeSet<usize>,
 }
 
 /// The stored form of [`AnalysisProgress`]. Earlier releases stored `notes`, and some of them also `typed_notes`.
@@ -54,11 +60,14 @@ struct StoredProgress {
     typed_notes: Vec<Note>,
     #[serde(default)]
     excluded: BTreeMap<String, String>,
+    #[serde(default)]
+    hidden: BTreeSet<usize>,
 }
 
 impl From<StoredProgress> for AnalysisProgress {
     fn from(stored: StoredProgress) -> Self {
-        let StoredProgress { answer_length, rounds, is_complete, notes, typed_notes, excluded } = stored;
+        let StoredProgress { answer_length, rounds, is_complete, notes, typed_notes, excluded, hidden } =
+            stored;
         let typed = |sentence: &String| {
             typed_notes
                 .iter()
@@ -67,7 +76,7 @@ impl From<StoredProgress> for AnalysisProgress {
                 .unwrap_or_else(|| legacy::progress_note(sentence))
         };
         let notes = if notes.is_empty() { typed_notes } else { notes.iter().map(typed).collect() };
-        Self { answer_length, rounds, is_complete, notes, excluded }
+        Self { answer_length, rounds, is_complete, notes, excluded, hidden }
     }
 }
 
@@ -96,6 +105,15 @@ impl AnalysisCheckpoint {
         Ok(Self { vectors, progress, evaluation: None })
     }
 
+    /// Adds the flags of hidden cells to the answer that is asked for, if the run is exact.
+    fn with_flags(mut self, record: &RunRecord, plan: &PlannedAnalysis) -> Self {
+        if let Some(flags) = plan.hidden_cells(&record.spec) {
+            self.vectors.insert(CELL_REQUEST.to_owned(), pack(&[]));
+            self.progress.answer_length += flags.words().len();
+        }
+        self
+    }
+
     /// Computes the state after the record's open round. `server` holds the record's vectors, and `sum` is the sum of
     /// all members' answers, to which a private run has added `noise`.
     ///
@@ -112,14 +130,22 @@ impl AnalysisCheckpoint {
         let plan = PlannedAnalysis::for_sums(&record.spec, multiplier, record.members.len());
         let plan = plan.map_err(|error| error.to_string())?;
         let state = parse_state(server).map_err(|error| error.to_string())?;
-        let earlier = record.analysis.clone().unwrap_or_default();
-        let (step, totals) = if record.vectors.contains_key(SIZE_REQUEST) {
-            let totals: Vec<u8> = sum.iter().flat_map(|total| total.to_le_bytes()).collect();
-            (Ok(Step::Ask(state)), Some(pack(&totals)))
-        } else {
-            (plan.analysis.step(&state, sum), server.get(POOLED_COUNTS).cloned())
-        };
-        match step.map_err(|error| error.to_string())? {
+        let mut earlier = record.analysis.clone().unwrap_or_default();
+        let (flags, has_flags) = (plan.hidden_cells(&record.spec), record.vectors.contains_key(CELL_REQUEST));
+        if let Some(round) = ScreeningRound::current(record) {
+            let mut next = Self::asking(&plan, &state, earlier).map_err(|error| error.to_string())?;
+            let (round, vectors) = round.next(record, server, sum);
+            next.vectors.extend(vectors);
+            if let Some(round) = round {
+                next.progress.answer_length =
+                    round.answer_length(record, &plan).map_err(|error| error.to_string())?;
+            }
+            return Ok(if round.is_none() && has_flags { next.with_flags(record, &plan) } else { next });
+        }
+        let flag_words = flags.as_ref().filter(|_| has_flags).map_or(0, |flags| flags.words().len());
+        let (sum, flagged) = sum.split_at(sum.len().saturating_sub(flag_words));
+        earlier.hidden.extend(HiddenCells::positions(flagged));
+        match plan.analysis.step(&state, sum).map_err(|error| error.to_string())? {
             Step::Ask(_) if record.round + 1 >= plan.round_limit => {
                 Err(format!("the analysis has no result after its limit of {} rounds", plan.round_limit))
             }
@@ -128,10 +154,15 @@ impl AnalysisCheckpoint {
                     analyses::site_comparison::use_basic_form(&mut next.question);
                 }
                 let mut next = Self::asking(&plan, &next, earlier).map_err(|error| error.to_string())?;
-                next.vectors.extend(totals.map(|totals| (POOLED_COUNTS.to_owned(), totals)));
+                next.vectors.extend(
+                    server.get(POOLED_COUNTS).map(|totals| (POOLED_COUNTS.to_owned(), totals.clone())),
+                );
                 Ok(next)
             }
-            Step::Done(report) => {
+            Step::Done(mut report) => {
+                if let Some(flags) = flags {
+                    flags.with_positions(&earlier.hidden).apply(&mut report);
+                }
                 let (sites, privacy) =
                     (record.members.iter().cloned().collect(), record.spec.privacy.as_ref().zip(noise));
                 let (skipped, notes): (Vec<_>, _) =
@@ -226,14 +257,14 @@ pub(crate) fn begin_analysis(
         AnalysisCheckpoint::asking(&plan, &plan.analysis.start(), progress).map_err(SpecError::from)?;
     // The stored format marks a run that has begun with a length above 0.
     record.length = 1;
-    Ok(first.store(blobs, record)?)
+    Ok(first.with_flags(record, &plan).store(blobs, record)?)
 }
 
 /// Records in the first round of an analysis which workers are shut out, so that its report can name them.
 pub(crate) fn note_excluded_sites<'a>(
     record: &mut RunRecord,
     workers: impl Iterator<Item = (&'a String, &'a String)>,
-    expected: impl FnOnce() -> std::collections::BTreeSet<String>,
+    expected: impl FnOnce() -> BTreeSet<String>,
 ) {
     if let (0, Some(progress)) = (record.round, &mut record.analysis) {
         let away = expected()

@@ -42,10 +42,10 @@ pub(crate) mod record;
 mod reserve;
 mod rollback;
 mod run_index;
+mod screening;
 mod secure;
 #[cfg(feature = "connectors")]
 pub(crate) mod shared;
-mod size_round;
 mod slices;
 pub(crate) mod summaries;
 mod tables;
@@ -79,8 +79,8 @@ pub use record::{ModelFile, RunRecord, StoredEvent, StoredRunState};
 pub(crate) use rollback::{ClaimContext, is_new_claim, record_claim, run_number};
 pub use rollback::{MissingRounds, RoundsClaim, charge_missing_rounds, detect_rollback, missing};
 pub(crate) use run_index::{read_run, take_log_length};
+pub(crate) use screening::request_screening;
 pub use secure::{SecureState, StoredMaskedSet};
-pub(crate) use size_round::request_sizes;
 pub(crate) use slices::{SliceReader, SliceWriter};
 pub(crate) use unloadable::{count_load, forget_loads, has_crashed};
 

@@ -487,10 +487,9 @@ impl RunActor {
         if !had_members {
             let any =
                 |setting| self.record.members.iter().any(|site| self.parts.fleet.has_setting(site, setting));
-            if any(|site| site.pools_counts) {
-                let has_differences = any(|site| site.pools_differences);
-                crate::store::request_sizes(&mut self.record, has_differences);
-            }
+            let (has_sizes, has_differences) =
+                (any(|site| site.pools_counts), any(|site| site.pools_differences));
+            crate::store::request_screening(&mut self.record, has_sizes, has_differences);
             if let Some(progress) = &self.record.analysis {
                 self.shared.answer_length.store(progress.answer_length, Ordering::Relaxed);
             }

@@ -4,34 +4,30 @@ use super::{
     Contents, JobError,
     analysis_record::{AnalysisRecord, FILE, PinnedRows},
     data_description::{DataDescriber, read, write},
-    pooled_differences::Blinding,
+    screening::{Screening, comparison, has_vector, precedes_sums},
     site_table::SiteTable,
 };
 use algorithms::Vectors;
 use analyses::{
     Limits, Question,
-    disclosure::{
-        CountScope, Figure, RowSelection,
-        earlier_runs::{Audience, DIFFERENCE_WORDS, RunComparison},
-    },
+    disclosure::{Figure, RowSelection, earlier_runs::Audience},
 };
 use causes::Note;
 use data::{DataSource, FileInventory, MemoryFootprint, RowFingerprint, SelectedData};
 use proto::{
-    analysis::{ANSWER, DIFFERENCE_REQUEST, POOLED_COUNTS, SIZE_REQUEST},
+    analysis::{ANSWER, CELL_REQUEST},
     digest::Digest,
     v1::DeclineReason,
 };
 use site::{
     Config,
-    analysed_rows::compare_with_earlier,
+    analysed_rows::uncompared_analyses,
     client_state::{PendingUpload, UpdateMetadata},
     config::{memory::limit_bytes, policy::SitePolicy},
     expressions::{check_site_variable, compare_cohorts},
+    left_out,
     message::Assignment,
-    one_stage_fits,
-    owner_warnings::{compare_levels, exposes_site, uncompared_analyses},
-    spec_error,
+    one_stage_fits, spec_error,
 };
 use spec::{PlannedAnalysis, RunSpec, names::RunId};
 use std::{
@@ -71,8 +67,8 @@ struct LoadedAnalysis {
 /// What a site may send for an analysis.
 enum Stage {
     Unchecked,
-    /// Only these counts.
-    Sizes(Vec<i64>),
+    /// Only these words, in this round.
+    Screening(u64, Vec<i64>),
     Answers,
 }
 
@@ -83,6 +79,8 @@ struct OpenRows {
     fingerprint: Option<RowFingerprint>,
     noised: Option<Figure>,
     notes: Vec<Note>,
+    /// The number of rows that the site had left out for good when these were read.
+    left_out: usize,
 }
 
 impl AnalysedTables {
@@ -101,7 +99,14 @@ impl AnalysedTables {
     /// Reads and checks the rows of an assignment's analysis, unless they are in memory. Returns its limits.
     pub(super) fn load(&mut self, order: &Assignment) -> Result<Limits, JobError> {
         let identity = Digest::hash(format!("{}\n{}", (self.history)(), order.spec.to_json()).as_bytes());
-        if self.loaded.get(&order.run).is_none_or(|loaded| loaded.identity != identity) {
+        let is_current = |loaded: &LoadedAnalysis| {
+            let has_all_changes = || {
+                left_out::count(&self.config, &order.spec.data.name)
+                    .is_ok_and(|count| count == loaded.rows.left_out)
+            };
+            loaded.identity == identity && (matches!(loaded.stage, Stage::Answers) || has_all_changes())
+        };
+        if !self.loaded.get(&order.run).is_some_and(is_current) {
             self.loaded.remove(&order.run);
             let bytes = self.reserve_memory(&order.spec)?;
             let rows = self.read_rows(&order.run, &order.spec)?;
@@ -110,7 +115,12 @@ impl AnalysedTables {
         }
         // Rows that fail are dropped, so that the next attempt reads the table again.
         let mut loaded = self.loaded.remove(&order.run).ok_or(JobError::Cancelled)?;
-        if !matches!(loaded.stage, Stage::Answers) || has_vector(order, SIZE_REQUEST) {
+        let is_checked = match loaded.stage {
+            Stage::Unchecked => false,
+            Stage::Screening(round, _) => round == order.round && precedes_sums(order),
+            Stage::Answers => !precedes_sums(order),
+        };
+        if !is_checked {
             loaded.stage = self.apply_limits(order, identity, &mut loaded.rows)?;
         }
         let plan = self.loaded.entry(order.run.clone()).or_insert(loaded).rows.site.plan();
@@ -125,7 +135,10 @@ impl AnalysedTables {
     pub(super) fn contents(&self, order: &Assignment) -> Result<Option<Contents>, JobError> {
         let Some(LoadedAnalysis { rows, stage, .. }) = self.loaded.get(&order.run) else { return Ok(None) };
         Ok(Some(match (stage, &rows.noised) {
-            (Stage::Sizes(_), _) => Contents::without_figures("only counts, to check the pooled size"),
+            (Stage::Screening(..), _) if has_vector(order, proto::analysis::SIZE_REQUEST) => {
+                Contents::without_figures("only counts, to check the pooled size")
+            }
+            (Stage::Screening(..), _) => Contents::without_figures("only that this site accepts the run"),
             (_, Some(figure)) => Contents::new(vec![figure.clone()]),
             _ => {
                 let mut contents = Contents::new(rows.site.audit().figures());
@@ -186,16 +199,20 @@ impl AnalysedTables {
     fn read_rows(&self, run: &RunId, spec: &RunSpec) -> Result<OpenRows, JobError> {
         let plan = PlannedAnalysis::new(spec).map_err(spec_error)?;
         check_site_variable(&self.config, &self.policy, spec)?;
+        // Left-out rows are removed after reading, so that all rows keep their positions.
+        let left_out = left_out::count(&self.config, &spec.data.name)?;
+        let source = self.source(spec)?.clone();
+        let source = if left_out > 0 { source.leaving_out(None) } else { source };
         let selection = if spec.pipeline().is_private() {
             RowSelection::default()
         } else {
             let names: Vec<String> = plan.columns.iter().map(|column| column.name.clone()).collect();
-            SelectedData::read(self.source(spec)?, spec, self.config.name.as_str(), &names)
+            SelectedData::read(&source, spec, Some(self.config.name.as_str()), &names)
                 .map_err(TrainError::from)?
                 .selection
         };
         let SiteTable { columns, exclusions, people, identifiers, fingerprint, noised, notes } =
-            self.read_table(spec, &plan)?;
+            self.read_table(&source, spec, &plan)?;
         for (column, cells) in &columns.unmatched {
             tracing::warn!(%run, column, cells, "values that do not match the run's schema count as missing");
         }
@@ -213,8 +230,18 @@ impl AnalysedTables {
         // A column of the table, such as the site of a tumour, separates no more than any other.
         limits.reveals_site = limits.reveals_site
             && data::uses_built_in_site(self.source(spec)?, spec).map_err(TrainError::from)?;
-        let site = SiteAnalysis::open(spec, Arc::new(plan), rows, selection, limits)?;
-        Ok(OpenRows { site, digest: Digest(*hasher.finalize().as_bytes()), fingerprint, noised, notes })
+        let mut site = SiteAnalysis::open(spec, Arc::new(plan), rows, selection, limits)?;
+        if left_out > 0 && !spec.pipeline().is_private() {
+            site = site.without_rows(spec, &left_out::positions(&self.config, spec)?)?;
+        }
+        Ok(OpenRows {
+            site,
+            digest: Digest(*hasher.finalize().as_bytes()),
+            fingerprint,
+            noised,
+            notes,
+            left_out,
+        })
     }
 
     /// Pins the rows, applies the site's limits, and returns what may be sent for the assignment.
@@ -227,110 +254,45 @@ impl AnalysedTables {
         let Assignment { run, spec, .. } = order;
         let stored: AnalysisRecord = read(&self.file)?;
         let mut record = stored.clone();
-        let is_new = record.pin(order, PinnedRows { run: identity, rows: rows.digest })?;
-        let totals = stored.pooled.get(run.as_str()).filter(|_| has_vector(order, POOLED_COUNTS));
-        let is_pooled = can_pool(spec) && (totals.is_some() || has_vector(order, SIZE_REQUEST));
-        let layout = is_pooled.then(|| rows.site.plan().size_layout(spec)).transpose().map_err(spec_error)?;
-        // The differences from earlier runs follow the other counts.
-        let (totals, differences) = match (&layout, totals) {
-            (Some(layout), Some(all)) if all.len() == layout.words() + DIFFERENCE_WORDS => {
-                let (totals, differences) = all.split_at(layout.words());
-                (Some(totals), Some(differences))
-            }
-            _ => (totals.map(Vec::as_slice), None),
+        record.pin(order, PinnedRows { run: identity, rows: rows.digest })?;
+        let words = if spec.pipeline().is_private() {
+            rows.site.check(PooledCounts::Unavailable).map(|()| None)?
+        } else {
+            let screening =
+                Screening { config: &self.config, run, spec, fingerprint: rows.fingerprint.as_ref() };
+            screening.screen(order, &mut rows.site, &mut record)?
         };
-        let (pooled, mut stage) = match (&layout, totals) {
-            (None, _) => (PooledCounts::Unavailable, Stage::Answers),
-            (Some(layout), None) => {
-                (PooledCounts::Pending(layout), Stage::Sizes(layout.answer(rows.site.audit())))
-            }
-            (Some(layout), Some(totals)) => (PooledCounts::Known(layout, totals), Stage::Answers),
-        };
-        if let Err(error) = rows.site.check(pooled) {
-            // The coordinator has the totals, so a cause that follows from them alone is not hidden.
-            if let (Some(layout), Some(totals)) = (&layout, totals)
-                && let Err(cause) = layout.check_totals(totals, &self.policy.limits(spec))
-            {
-                return Err(JobError::declined(DeclineReason::Data, cause.to_string()));
-            }
-            return Err(error.into());
-        }
-        if is_pooled {
-            record.pooled.entry(run.to_string()).or_default();
-        }
-        if is_new || record.pooled.contains_key(run.as_str()) {
-            // A cohort that the pooled counts then rule out must not block later runs.
-            let is_asked = matches!(stage, Stage::Sizes(_)) && has_vector(order, DIFFERENCE_REQUEST);
-            let members = record.members.get(run.as_str()).filter(|_| !is_asked).map(Vec::as_slice);
-            let blinding = Blinding::new(&self.config, run, spec);
-            let totals = differences.zip(members).zip(blinding.as_ref());
-            let totals = totals.map(|((sum, members), blinding)| blinding.remove(sum, members));
-            let audience = if self.pools_differences(spec) && (is_asked || totals.is_some()) {
-                Audience::masked(members, exposes_site(spec, &rows.site))
-            } else {
-                Audience::Local
-            };
-            let mut comparison = comparison(run, spec, audience, totals);
-            self.compare(run, spec, rows, &mut comparison, matches!(stage, Stage::Answers))?;
-            if let (Stage::Sizes(counts), Some(blinding), true) = (&mut stage, blinding, is_asked) {
-                counts.extend(blinding.apply(comparison.answer(), self.config.name.as_str()));
-            }
-        }
         if record != stored {
             write(&self.file, &record)?;
         }
-        Ok(stage)
+        Ok(words.map_or(Stage::Answers, |words| Stage::Screening(order.round, words)))
     }
 
     /// Applies every rule that needs no other site, and pins nothing. With `remember`, later runs are compared with this one.
     pub(super) fn check_rows(&mut self, run: &RunId, spec: &RunSpec, remember: bool) -> Result<(), JobError> {
         self.reserve_memory(spec)?;
-        let mut rows = self.read_rows(run, spec)?;
-        let layout =
-            can_pool(spec).then(|| rows.site.plan().size_layout(spec)).transpose().map_err(spec_error)?;
-        rows.site.check(layout.as_ref().map_or(PooledCounts::Unavailable, PooledCounts::Pending))?;
-        let is_accepted = rows.site.check(PooledCounts::Unavailable).is_ok();
-        let audience = if self.pools_differences(spec) { Audience::Check } else { Audience::Local };
-        self.compare(run, spec, &rows, &mut comparison(run, spec, audience, None), remember && is_accepted)
-    }
-
-    fn pools_differences(&self, spec: &RunSpec) -> bool {
-        can_pool(spec) && self.policy.limits(spec).counts == CountScope::PooledAcrossRuns
-    }
-
-    /// Compares the rows of an exact analysis with those of earlier runs.
-    fn compare(
-        &self,
-        run: &RunId,
-        spec: &RunSpec,
-        rows: &OpenRows,
-        comparison: &mut RunComparison,
-        remember: bool,
-    ) -> Result<(), JobError> {
-        let Some(fingerprint) = &rows.fingerprint else { return Ok(()) };
-        let policy = &self.policy;
-        if policy.compare_analyses {
-            read::<AnalysisRecord>(&self.file)?.check_versions(
-                &spec.data.name,
-                fingerprint,
-                policy.min_records,
-            )?;
-        }
-        compare_with_earlier(&self.config, policy, run, spec, &rows.site, comparison, remember)
+        let OpenRows { site, fingerprint, .. } = self.read_rows(run, spec)?;
+        Screening { config: &self.config, run, spec, fingerprint: fingerprint.as_ref() }
+            .check_alone(site, remember)
     }
 
     /// Stores the totals of a size round, so that a pending answer can be checked again after a restart.
     pub(super) fn store_pooled_counts(&self, run: &RunId, totals: Vec<i64>) -> Result<(), JobError> {
         let mut record: AnalysisRecord = read(&self.file)?;
-        if record.pooled.get(run.as_str()) != Some(&totals) {
+        if !record.pooled.get(run.as_str()).is_some_and(|known| *known == totals || record.is_accepted(run)) {
             record.pooled.insert(run.to_string(), totals);
             write(&self.file, &record)?;
         }
         Ok(())
     }
 
-    fn read_table(&self, spec: &RunSpec, plan: &PlannedAnalysis) -> Result<SiteTable, TrainError> {
-        let source = self.source(spec)?.for_run(spec, Some(self.config.name.as_str()))?;
+    fn read_table(
+        &self,
+        source: &DataSource,
+        spec: &RunSpec,
+        plan: &PlannedAnalysis,
+    ) -> Result<SiteTable, TrainError> {
+        let source = source.for_run(spec, Some(self.config.name.as_str()))?;
         let has_versions = !spec.pipeline().is_private()
             && read::<AnalysisRecord>(&self.file)?.versions.contains_key(&spec.data.name);
         SiteTable::read(&source, spec, plan, has_versions)
@@ -349,7 +311,7 @@ impl AnalysedTables {
             return Ok(Vec::new());
         }
         let (config, policy) = (&self.config, &self.policy);
-        let mut warnings = compare_levels(config, policy, run, spec, site, remember)?;
+        let mut warnings = Vec::new();
         if policy.min_records > 1 && policy.compare_analyses {
             let has_versions = read::<AnalysisRecord>(&self.file)?.versions.contains_key(&spec.data.name);
             warnings.extend(uncompared_analyses(config, spec, site, has_versions)?);
@@ -370,19 +332,16 @@ impl AnalysedTables {
         self.review(run, spec, &self.read_rows(run, spec)?.site, false)
     }
 
-    /// Warns the owner about an answer. The first answer of a run also has its rows reviewed.
-    fn warn_owner(&self, order: &Assignment, about_answer: Option<String>) -> Result<(), JobError> {
+    /// Reviews the rows of a run for its owner, at its first sums.
+    fn warn_owner(&self, order: &Assignment) -> Result<(), JobError> {
         let Some(LoadedAnalysis { rows, stage: Stage::Answers, .. }) = self.loaded.get(&order.run) else {
             return Ok(());
         };
-        let stored: AnalysisRecord = read(&self.file)?;
-        let mut warnings = Vec::from_iter(about_answer);
-        if !stored.warnings.contains_key(order.run.as_str()) {
+        let mut record: AnalysisRecord = read(&self.file)?;
+        if !record.warnings.contains_key(order.run.as_str()) {
+            let mut warnings = Vec::from_iter(record.notices.remove(order.run.as_str()));
             warnings.extend(self.review(&order.run, &order.spec, &rows.site, true)?);
-        }
-        let mut record = stored.clone();
-        record.warn_owner(order, warnings);
-        if record != stored {
+            record.warn_owner(order, warnings);
             write(&self.file, &record)?;
         }
         Ok(())
@@ -397,20 +356,19 @@ impl AnalysedTables {
     ) -> Result<PendingUpload, JobError> {
         let LoadedAnalysis { rows, stage, .. } =
             self.loaded.get_mut(&order.run).ok_or(JobError::Cancelled)?;
-        let (words, warning) = if let Stage::Sizes(counts) = stage {
-            (counts.clone(), None)
+        let mut words = if let Stage::Screening(_, words) = stage {
+            words.clone()
         } else {
-            let policy = &self.policy;
-            let (question, warning) = one_stage_fits::admit(
-                &self.config,
-                policy,
-                &order.run,
-                &order.spec,
-                &mut rows.site,
-                question,
-            )?;
-            (rows.site.answer(&question, noise)?, warning)
+            let (config, policy) = (&self.config, &self.policy);
+            let question =
+                one_stage_fits::admit(config, policy, &order.run, &order.spec, &mut rows.site, question)?;
+            rows.site.answer(&question, noise)?
         };
+        let is_flagged = has_vector(order, CELL_REQUEST) && !precedes_sums(order);
+        if let Some(flags) = is_flagged.then(|| rows.site.plan().hidden_cells(&order.spec)).flatten() {
+            let positions = read::<AnalysisRecord>(&self.file)?.flags.remove(order.run.as_str());
+            words.extend(flags.with_positions(&positions.unwrap_or_default()).words());
+        }
         if rows.site.has_asked_sets() {
             let policy = &self.policy;
             // The round of counts came before these sets were known, so the local rule applies.
@@ -426,7 +384,7 @@ impl AnalysedTables {
                 true,
             )?;
         }
-        self.warn_owner(order, warning)?;
+        self.warn_owner(order)?;
         let payload: Vec<f32> = bytemuck::cast_slice(&words).to_vec();
         Ok(PendingUpload {
             round: order.round,
@@ -468,7 +426,7 @@ impl AnalysedTables {
         self.reserve_memory(spec)?;
         let plan = PlannedAnalysis::new(spec).map_err(spec_error)?;
         check_site_variable(&self.config, &self.policy, spec)?;
-        self.read_table(spec, &plan)?;
+        self.read_table(self.source(spec)?, spec, &plan)?;
         Ok(())
     }
 
@@ -487,20 +445,6 @@ impl AnalysedTables {
         }
         Ok(())
     }
-}
-
-fn comparison(run: &RunId, spec: &RunSpec, audience: Audience, totals: Option<Vec<i64>>) -> RunComparison {
-    let count_limit = spec::study(spec).map_or(1, |study| study.min_count());
-    RunComparison::new(&format!("{run}\n{}", spec.to_json()), audience, count_limit, totals)
-}
-
-fn has_vector(order: &Assignment, name: &str) -> bool {
-    order.vectors.iter().any(|vector| vector.name == name)
-}
-
-/// Returns whether a run may have a size round. Its counts are exact, and only masks hide them.
-fn can_pool(spec: &RunSpec) -> bool {
-    spec.pipeline().is_masked() && !spec.pipeline().is_private()
 }
 
 #[cfg(test)]

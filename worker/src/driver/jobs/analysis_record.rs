@@ -13,7 +13,7 @@ use proto::{digest::Digest, v1::DeclineReason};
 use serde::{Deserialize, Serialize};
 use site::message::Assignment;
 use spec::names::RunId;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// File in the state directory that holds the [`AnalysisRecord`].
 pub(super) const FILE: &str = "analyses.json";
@@ -34,6 +34,22 @@ pub(super) struct AnalysisRecord {
     /// The warnings to the owner about each unfinished analysis that has sent more than counts, by run id.
     #[serde(default)]
     pub(super) warnings: BTreeMap<String, Vec<OwnerWarning>>,
+    /// The rows that each unfinished analysis leaves out. They are left out for good once it has sent sums.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) left_out: BTreeMap<String, RowChanges>,
+    /// The list of those rows for the owner, by run id.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) notices: BTreeMap<String, String>,
+    /// The positions of the flags for hidden cells in each unfinished analysis whose sums may be sent.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) flags: BTreeMap<String, BTreeSet<usize>>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct RowChanges {
+    pub(super) positions: BTreeSet<usize>,
+    /// The last round of agreement in which the rows changed.
+    pub(super) round: Option<u64>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -51,10 +67,10 @@ pub(super) struct PinnedRows {
 }
 
 impl AnalysisRecord {
-    /// Checks the rows against those of the run's earlier rounds. Returns true if the run is new.
-    pub(super) fn pin(&mut self, order: &Assignment, pin: PinnedRows) -> Result<bool, JobError> {
+    /// Checks the rows against those of the run's earlier rounds.
+    pub(super) fn pin(&mut self, order: &Assignment, pin: PinnedRows) -> Result<(), JobError> {
         match self.pins.insert(order.run.to_string(), pin).filter(|earlier| earlier.run == pin.run) {
-            Some(earlier) if earlier == pin => Ok(false),
+            Some(earlier) if earlier == pin => Ok(()),
             Some(_) => Err(JobError::Failed(DeclineReason::Data, Message::new(Code::RowsChanged))),
             None if order.committed.is_some() => Err(JobError::declined(
                 DeclineReason::State,
@@ -62,11 +78,23 @@ impl AnalysisRecord {
                     .to_owned(),
             )),
             None => {
-                self.members.remove(order.run.as_str());
-                self.warnings.remove(order.run.as_str());
-                Ok(true)
+                self.forget_decisions(&order.run);
+                Ok(())
             }
         }
+    }
+
+    /// Returns whether a run has passed the disclosure rules and is remembered.
+    pub(super) fn is_accepted(&self, run: &RunId) -> bool {
+        self.flags.contains_key(run.as_str()) || self.warnings.contains_key(run.as_str())
+    }
+
+    fn forget_decisions(&mut self, run: &RunId) {
+        self.members.remove(run.as_str());
+        self.warnings.remove(run.as_str());
+        self.left_out.remove(run.as_str());
+        self.notices.remove(run.as_str());
+        self.flags.remove(run.as_str());
     }
 
     /// Adds the masking group of a run's first answer, and declines any other group afterwards. Returns true if it is new.
@@ -108,9 +136,8 @@ impl AnalysisRecord {
 
     /// Deletes what is stored about a run that has ended. Returns whether it had pinned rows.
     pub(super) fn forget(&mut self, run: &RunId) -> bool {
-        self.members.remove(run.as_str());
+        self.forget_decisions(run);
         self.pooled.remove(run.as_str());
-        self.warnings.remove(run.as_str());
         self.pins.remove(run.as_str()).is_some()
     }
 
@@ -128,7 +155,7 @@ impl AnalysisRecord {
                 "fewer than {minimum} of this site's rows have changed since an earlier analysis, and comparing the \
                  results would reveal them (`policy.min_records`): wait until more rows have changed"
             );
-            return Err(JobError::failed(DeclineReason::Data, detail));
+            return Err(JobError::disclosure(detail));
         }
         Ok(())
     }
