@@ -29,7 +29,12 @@ pub struct Outcome {
 pub struct Comparison {
     pub(super) layouts: Vec<ColumnLayout>,
     pub(super) outcome: Option<Outcome>,
+    /// Whether a profile tells a constant column from a nearly constant one. Those that training sends do not.
+    pub(super) has_exact_constants: bool,
 }
+
+/// The flag of a difference that is probably no fault. It exceeds the sum of all sites' plain flags.
+pub(super) const EXPLAINED: i64 = 1 << 20;
 
 /// Words or flags, by column.
 pub(super) type ByColumn = Vec<Vec<i64>>;
@@ -43,16 +48,24 @@ pub struct Finding {
     pub difference: Difference,
     /// The number of sites that flag it.
     pub sites: i64,
+    /// Whether those sites have other outcomes, which can explain it.
+    pub is_explained: bool,
 }
 
 impl Finding {
     /// Returns the code of its warning.
     pub fn code(&self) -> Code {
         match self.difference {
+            _ if self.is_explained => Code::Remark,
             Difference::Leak => Code::OutcomeLeak,
             Difference::Duplicate => Code::DuplicateSite,
             _ => Code::SiteDifference,
         }
+    }
+
+    /// Returns its warning or remark.
+    pub fn note(&self, text: String) -> causes::Note {
+        if self.is_explained { causes::Note::remark(text) } else { causes::Note::warning(self.code(), text) }
     }
 }
 
@@ -64,7 +77,11 @@ impl Comparison {
             let outcome = outcome.filter(|_| !is_outcome).map(|outcome| &columns[outcome.index].0);
             ColumnLayout::new(column.clone(), *expectation, is_outcome, outcome)
         };
-        Self { layouts: columns.iter().enumerate().map(layout).collect(), outcome }
+        Self {
+            layouts: columns.iter().enumerate().map(layout).collect(),
+            outcome,
+            has_exact_constants: false,
+        }
     }
 
     /// Returns a site's terms of the totals.
@@ -80,13 +97,49 @@ impl Comparison {
             .collect();
         let flags = |(layout, column): (&ColumnLayout, &Contrast<'_>)| {
             let flag = |(at, difference)| {
-                at < layout.flags(is_full)
+                let is_raised = at < layout.flags(is_full)
                     && self.applies(layout, difference)
                     && column.shows(difference, &table)
+                    && !(difference == Difference::Constant && self.has_exact_constants && column.may_vary());
+                let is_explained = is_raised
+                    && difference == Difference::Opposite
+                    && self.outcome.is_some_and(|outcome| table[outcome.index].has_other_outcomes());
+                if is_explained { EXPLAINED } else { is_raised.into() }
             };
-            layout.differences().enumerate().map(flag).map(i64::from).collect()
+            layout.differences().enumerate().map(flag).collect()
         };
         self.layouts.iter().zip(&table).map(flags).collect()
+    }
+
+    /// Returns the length of [`Self::site_words`].
+    pub fn word_count(&self) -> usize {
+        self.layouts.iter().map(|layout| layout.words(true)).sum()
+    }
+
+    /// Returns the length of [`Self::site_flags`].
+    pub fn flag_count(&self) -> usize {
+        self.layouts.iter().map(|layout| layout.differences().count()).sum()
+    }
+
+    fn by_column(&self, words: &[i64], length: fn(&ColumnLayout) -> usize) -> ByColumn {
+        let mut words = words.iter().copied();
+        self.layouts.iter().map(|layout| words.by_ref().take(length(layout)).collect()).collect()
+    }
+
+    /// Returns a site's terms of the totals, as one vector.
+    pub fn site_words(&self, profiles: &[ColumnProfile]) -> Vec<i64> {
+        self.words(profiles, true).concat()
+    }
+
+    /// Returns a site's flags, given the sum of all [`Self::site_words`].
+    pub fn site_flags(&self, profiles: &[ColumnProfile], totals: &[i64]) -> Vec<i64> {
+        self.flags(profiles, true, &self.by_column(totals, |layout| layout.words(true))).concat()
+    }
+
+    /// Interprets the sum of all [`Self::site_flags`].
+    pub fn read_flags(&self, flags: &[i64], totals: &[i64]) -> Vec<Finding> {
+        let flags = self.by_column(flags, |layout| layout.differences().count());
+        self.findings(&flags, &self.by_column(totals, |layout| layout.words(true)))
     }
 
     fn applies(&self, layout: &ColumnLayout, difference: Difference) -> bool {
@@ -109,7 +162,9 @@ impl Comparison {
                     Difference::Duplicate => 2,
                     _ => 1,
                 };
-                let finding = Finding { column, difference, sites };
+                let is_explained = sites % EXPLAINED == 0;
+                let sites = if is_explained { sites / EXPLAINED } else { sites % EXPLAINED };
+                let finding = Finding { column, difference, sites, is_explained };
                 let is_known = |known: &Finding| known.column == column && known.code() == finding.code();
                 if sites >= needed && self.applies(layout, difference) && !findings.iter().any(is_known) {
                     findings.push(finding);
@@ -155,6 +210,9 @@ impl Comparison {
             if finding.sites == 1 { "one site".to_owned() } else { format!("{} sites", finding.sites) };
         let sites = names.unwrap_or(&counted);
         let text = match finding.difference {
+            _ if finding.is_explained => format!(
+                "has the opposite association with the outcome at {sites}, which the different outcomes there can explain"
+            ),
             Difference::Empty => format!("has no usable value at {sites}, or hardly any"),
             Difference::Constant if layout.is_outcome => {
                 format!("is the outcome, but has only one value at {sites}; check that site's export")

@@ -16,7 +16,7 @@ use crate::{
     disclosure::Figure,
 };
 use causes::{Code, Note};
-use comparison::{ByColumn, Comparison, Outcome};
+use comparison::{ByColumn, Comparison, EXPLAINED, Outcome};
 use layout::{ColumnLayout, Difference};
 use profile::ColumnProfile;
 
@@ -65,7 +65,8 @@ pub fn with_outcome_comparison(
     min_count: u64,
     sites: usize,
 ) -> Box<dyn Analysis> {
-    Box::new(SiteComparison { inner, comparison: Comparison::new(columns, outcome), min_count, sites })
+    let comparison = Comparison { has_exact_constants: true, ..Comparison::new(columns, outcome) };
+    Box::new(SiteComparison { inner, comparison, min_count, sites })
 }
 
 /// Returns whether a question belongs to the comparison of sites.
@@ -151,27 +152,31 @@ impl SiteComparison {
         self.layouts().enumerate().filter_map(figure).collect()
     }
 
-    fn has_unexpected_values(&self, rows: &Columns, index: usize) -> bool {
-        match self.comparison.layouts[index].expectation {
-            Expectation::CommonLevels(minimum) => {
-                rows.count(|row| rows.values()[index].is_unlisted(row)).people() >= minimum.max(1)
-            }
-            _ => self.unexpected_people(rows, index) > Some(0),
+    /// Flags the values that a column should not have. Rare values are expected, unless a tenth of the people have one.
+    fn unexpected_flag(&self, rows: &Columns, index: usize) -> i64 {
+        let Expectation::CommonLevels(minimum) = self.comparison.layouts[index].expectation else {
+            return (self.unexpected_people(rows, index) > Some(0)).into();
+        };
+        match rows.count(|row| rows.values()[index].is_unlisted(row)).people() {
+            people if people < minimum.max(1) => 0,
+            people if 10 * people < rows.count(|_| true).people() => EXPLAINED,
+            _ => 1,
         }
     }
 
     /// Explains the sum of the sites' flags. A flag names no site, but another site could often tell which one is meant.
     fn warnings(&self, sum: &[i64], is_full: bool, totals: &ByColumn) -> Vec<Note> {
         let mut words = sum.iter().copied();
-        let column = |layout: &ColumnLayout| -> (bool, Vec<i64>) {
-            (words.next() > Some(0), words.by_ref().take(layout.flags(is_full)).collect())
+        let column = |layout: &ColumnLayout| -> (i64, Vec<i64>) {
+            (words.next().unwrap_or(0), words.by_ref().take(layout.flags(is_full)).collect())
         };
-        let (unexpected, flags): (Vec<bool>, ByColumn) = self.layouts().map(column).unzip();
+        let (unexpected, flags): (Vec<i64>, ByColumn) = self.layouts().map(column).unzip();
         let findings = self.comparison.findings(&flags, totals);
         let mut warnings = Vec::new();
         for (index, ColumnLayout { column, expectation, .. }) in self.layouts().enumerate() {
             let name = format!("`{}`", column.name);
-            if unexpected[index] {
+            let is_unexpected = unexpected[index] % EXPLAINED > 0;
+            if unexpected[index] > 0 {
                 // The analyst chooses the declaration, so the number of sites would reveal their extreme values.
                 let text = match expectation {
                     Expectation::Range([low, high]) => format!(
@@ -183,14 +188,19 @@ impl SiteComparison {
                     _ => "has undeclared values. They count as missing".to_owned(),
                 };
                 let text = format!("column {name} {text}.");
-                warnings.push(Note::warning(Code::AnalysisSuspect, text).in_columns([&column.name]));
+                let note = if is_unexpected {
+                    Note::warning(Code::AnalysisSuspect, text)
+                } else {
+                    Note::remark(text)
+                };
+                warnings.push(note.in_columns([&column.name]));
             }
             for finding in findings.iter().filter(|finding| finding.column == index) {
                 // Unexpected values already explain why a column differs.
-                if !(unexpected[index] && finding.code() == Code::SiteDifference) {
+                if !(is_unexpected && finding.code() == Code::SiteDifference) {
                     let text = format!("{}.", self.comparison.explain(*finding, &name, None));
                     let columns = (finding.difference != Difference::Duplicate).then_some(&column.name);
-                    warnings.push(Note::warning(finding.code(), text).in_columns(columns));
+                    warnings.push(finding.note(text).in_columns(columns));
                 }
             }
         }
@@ -253,7 +263,7 @@ impl Analysis for SiteComparison {
         };
         let mut answer = Vec::new();
         for (index, flags) in self.comparison.flags(profiles, sends_full, &totals).iter().enumerate() {
-            answer.push(self.has_unexpected_values(rows, index).into());
+            answer.push(self.unexpected_flag(rows, index));
             answer.extend(&flags[..self.comparison.layouts[index].flags(is_full)]);
         }
         Ok(answer)

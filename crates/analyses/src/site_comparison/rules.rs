@@ -40,6 +40,8 @@ const STANDARD_ERRORS: f64 = 5.0;
 /// Associations are reversed if their cosine with those of the other sites is below minus this, by this many standard errors.
 const REVERSED_COSINE: f64 = 0.35;
 const REVERSED_ERRORS: f64 = 4.0;
+/// A site has other outcomes if this share of its people would have to change their class to match the other sites.
+const OTHER_OUTCOMES: f64 = 0.2;
 /// The weakest correlation whose sign is compared by itself.
 const MIN_CORRELATION: f64 = 0.15;
 
@@ -104,6 +106,21 @@ impl<'a> Contrast<'a> {
             Difference::Reversed => is_reversed(table),
             Difference::Duplicate => is_duplicate(table),
         }
+    }
+
+    /// Returns whether a few people may differ from the usual value.
+    pub(super) fn may_vary(&self) -> bool {
+        self.own.varied.is_none()
+    }
+
+    /// Returns whether this outcome differs so much from that of the other sites that it can turn an input's association.
+    pub(super) fn has_other_outcomes(&self) -> bool {
+        let change = |at: usize| {
+            self.words[at] as f64 / self.words[PRESENT] as f64 - self.rest[at] / self.rest[PRESENT]
+        };
+        let moved =
+            (0..self.layout.classes.len()).map(|class| change(CLASSES + 2 * class).abs()).sum::<f64>() / 2.0;
+        moved > OTHER_OUTCOMES || self.shift().is_some_and(|shift| shift.distance > shift.wider / 2.0)
     }
 
     fn others(&self, word: Word) -> f64 {

@@ -146,9 +146,20 @@ fn differing_codes(column: &str, sites: &[SiteCodes<'_>]) -> Option<Note> {
     // A column with one value at every site, such as a region, is expected to differ.
     let (first, here) =
         sites.iter().rev().filter(|(_, codes)| codes.len() > 1).max_by_key(|(_, codes)| codes.len())?;
-    let (site, there) = sites
-        .iter()
-        .find(|(_, there)| there.is_disjoint(here) || here.len() <= FEW_CODES && !there.is_subset(here))?;
+    // A site with only yes and no reports them as 1 and 0, however it spells them.
+    let one_form = |codes: &BTreeSet<String>| -> BTreeSet<String> {
+        codes
+            .iter()
+            .map(|code| {
+                super::parse_bool(code).map_or_else(|| code.clone(), |truth| u8::from(truth).to_string())
+            })
+            .collect()
+    };
+    let usual = one_form(here);
+    let differs = |there: BTreeSet<String>| {
+        there.is_disjoint(&usual) || usual.len() <= FEW_CODES && !there.is_subset(&usual)
+    };
+    let (site, there) = sites.iter().find(|(_, there)| differs(one_form(there)))?;
     let [here, there] =
         [here, there].map(|codes| codes.iter().map(String::as_str).collect::<Vec<_>>().join("/"));
     let finding = format!(
