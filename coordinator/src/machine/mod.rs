@@ -213,13 +213,12 @@ impl RoundMachine {
                 }
             }
             Event::Described { worker, text } => {
-                if self
-                    .census
-                    .as_mut()
-                    .is_some_and(|negotiation| negotiation.record_description(worker, text))
-                {
+                if self.census.as_mut().is_some_and(|census| census.record_description(worker, text)) {
                     self.close_schema_negotiation(&mut out);
                 }
+            }
+            Event::SumsNeeded => {
+                self.census.iter_mut().for_each(|census| census.ask_again(&self.roster, self.now, &mut out));
             }
             Event::Evaluated { worker, round, report } => self.evaluated(&worker, round, report, &mut out),
             Event::Judged { round, value } => self.record_score(round, value, &mut out),

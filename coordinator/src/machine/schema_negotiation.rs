@@ -24,9 +24,26 @@ pub struct SchemaNegotiation {
     since: Option<Millis>,
     /// Whether the descriptions were handed over to build the schema.
     is_over: bool,
+    /// The workers of a masked step, which ends when each of them has answered or failed to.
+    members: Option<BTreeSet<String>>,
 }
 
 impl SchemaNegotiation {
+    /// Returns whether the open request is a masked step.
+    pub(crate) fn is_masked_step(&self) -> bool {
+        self.members.is_some()
+    }
+
+    /// Starts a masked step among the workers whose descriptions were handed over.
+    pub(super) fn ask_again(&mut self, roster: &WorkerRoster, now: Millis, out: &mut Vec<Action>) {
+        *self = Self {
+            members: Some(std::mem::take(&mut self.descriptions).into_keys().collect()),
+            ..Self::default()
+        };
+        self.ask_all(roster, now, out);
+        self.close(0, out);
+    }
+
     /// Returns the workers that were asked and have not answered.
     pub fn asked(&self) -> impl Iterator<Item = &str> {
         self.asked.iter().map(String::as_str)
@@ -53,7 +70,13 @@ impl SchemaNegotiation {
         if self.is_over {
             return;
         }
-        let new: Vec<String> = roster.available().filter(|worker| !self.knows(worker)).cloned().collect();
+        let new: Vec<String> = roster
+            .available()
+            .filter(|worker| {
+                !self.knows(worker) && self.members.as_ref().is_none_or(|members| members.contains(*worker))
+            })
+            .cloned()
+            .collect();
         for worker in new {
             self.asked.insert(worker.clone());
             out.push(Action::AskModel { worker });
@@ -128,7 +151,7 @@ impl SchemaNegotiation {
         if self.since != Some(since) || self.is_over {
             return false;
         }
-        if self.descriptions.len() < needed {
+        if self.descriptions.len() < needed && !self.is_masked_step() {
             self.arm(now, out);
             return false;
         }
@@ -143,7 +166,8 @@ impl SchemaNegotiation {
 
     /// Ends the negotiation if enough workers have answered and no answer is pending.
     pub(super) fn close(&mut self, needed: usize, out: &mut Vec<Action>) {
-        if !self.is_over && self.asked.is_empty() && self.descriptions.len() >= needed.max(1) {
+        let has_enough = self.is_masked_step() || self.descriptions.len() >= needed.max(1);
+        if !self.is_over && self.asked.is_empty() && has_enough {
             self.is_over = true;
             out.push(Action::Agree { told: self.descriptions.clone() });
         }

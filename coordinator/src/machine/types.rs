@@ -190,6 +190,8 @@ pub enum Event {
         /// The description, unparsed.
         text: String,
     },
+    /// Schema negotiation needs a masked step from the workers that have just answered.
+    SumsNeeded,
     /// A worker evaluated the committed model.
     Evaluated {
         /// Name of the worker.

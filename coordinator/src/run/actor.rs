@@ -85,6 +85,7 @@ pub(crate) struct RunActor {
     /// The last round that was charged before its assignments were sent.
     charged_round: Option<u64>,
     pub(super) introductions: KeyExchange,
+    pub(super) masked_schema: Option<Box<spec::schema::masked::MaskedNegotiation>>,
     /// For each worker, the last secure round whose masking group was sent to it since it connected.
     pub(super) groups_sent: BTreeMap<String, u64>,
     pub(super) inline: InlineVectors,
@@ -137,6 +138,7 @@ impl RunActor {
             is_start_deferred: false,
             charged_round: None,
             introductions: KeyExchange::default(),
+            masked_schema: None,
             groups_sent: BTreeMap::new(),
             inline: InlineVectors::default(),
             head_starts: HeadStarts::default(),
@@ -403,7 +405,7 @@ impl RunActor {
                     self.secure_round().send_masking_group(&worker);
                 }
                 Action::AskModel { worker } => {
-                    self.send(&worker, Body::Model(messages::first_request(&self.shared)));
+                    self.send(&worker, super::joining::schema_negotiation::request(self));
                 }
                 Action::Agree { told: descriptions } => Box::pin(self.negotiate_schema(descriptions)).await,
                 Action::Abandon { worker, round, reason } => {

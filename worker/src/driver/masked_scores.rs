@@ -62,6 +62,12 @@ impl ScoreMasker {
     pub(super) async fn answer(&mut self, request: &SumRequest) {
         let Ok(run) = request.run.parse::<RunId>() else { return };
         let cancel = CancellationToken::new();
+        if request.round == spec::schema::masked::SCHEMA_ROUND {
+            return match super::masked_schema::mask(&self.masking, &run, request).await {
+                Ok(message) => self.line.send(message, &cancel).await,
+                Err(error) => self.line.decline(&run, 0, error, &cancel).await,
+            };
+        }
         match self.mask(&run, request).await {
             Ok(report) => self.line.send(report, &cancel).await,
             Err(error) => self.line.withhold_scores(&run, request.round, error, &cancel).await,

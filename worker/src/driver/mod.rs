@@ -15,6 +15,7 @@ mod health;
 mod hook;
 mod job_channel;
 pub mod jobs;
+mod masked_schema;
 mod masked_scores;
 mod private_runs;
 mod progress;

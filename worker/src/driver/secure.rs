@@ -38,6 +38,7 @@ type GroupDecisions = BTreeMap<RunId, (u64, bool)>;
 #[derive(Clone)]
 pub(super) struct MaskingHandle {
     offered: Arc<Mutex<BTreeMap<RunId, Arc<PendingScores>>>>,
+    described: Arc<Mutex<BTreeMap<RunId, Arc<super::masked_schema::PendingSchema>>>>,
     rounds: Arc<Mutex<SecureRounds>>,
     met: watch::Receiver<GroupDecisions>,
 }
@@ -77,7 +78,7 @@ pub(super) fn open(
         pieces,
     };
     Ok(Some((
-        MaskingHandle { offered: Arc::default(), rounds, met },
+        MaskingHandle { offered: Arc::default(), described: Arc::default(), rounds, met },
         SecureWorkSender { met: announced, steps: orders },
         desk,
     )))
@@ -99,6 +100,13 @@ impl MaskingHandle {
     /// Locks the latest evaluation result of each run.
     pub(super) fn offered_scores(&self) -> MutexGuard<'_, BTreeMap<RunId, Arc<PendingScores>>> {
         lock(&self.offered)
+    }
+
+    /// Locks the latest description of each run's data.
+    pub(super) fn offered_schemas(
+        &self,
+    ) -> MutexGuard<'_, BTreeMap<RunId, Arc<super::masked_schema::PendingSchema>>> {
+        lock(&self.described)
     }
 
     /// Runs `work` with the keys and commitments on a blocking thread.

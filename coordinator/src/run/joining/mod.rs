@@ -33,6 +33,7 @@ use proto::{
     event::RunEvent,
     v1::{self, CoordinatorMessage, DeclineReason, coordinator_message::Body},
 };
+use spec::schema::masked::NegotiationStep;
 
 impl RunActor {
     /// Passes a session's event to the machine, unless the worker must first approve the run or send its
@@ -493,7 +494,16 @@ impl RunActor {
             }
         }
         let sites: Vec<String> = descriptions.keys().cloned().collect();
-        let negotiate = || schema_negotiation::negotiate(&self.parts, &self.record, descriptions.clone());
+        let agreed = match schema_negotiation::step(self, descriptions.clone()).await {
+            Ok(NegotiationStep::Done(agreed)) => agreed,
+            Ok(NegotiationStep::Ask(state)) => {
+                self.masked_schema = Some(state);
+                return self.handle(Event::SumsNeeded).await;
+            }
+            Err(reason) => return self.handle(Event::Failed { reason }).await,
+        };
+        let negotiate =
+            || schema_negotiation::adopt(&self.parts, &self.record, agreed.clone(), descriptions.clone());
         let Some(agreed) =
             super::lifecycle::persistence::retry_on_full_disk(&self.parts, &self.shared, negotiate).await
         else {

@@ -2,7 +2,7 @@
 
 use crate::{
     aggregation::shared_run::SharedRun,
-    run::{RunContext, lifecycle::persistence::retry_on_full_disk, memory},
+    run::{RunContext, actor::RunActor, lifecycle::persistence::retry_on_full_disk, memory, messages},
     store::{RunRecord, SiteComparison, StoredRunState, begin_analysis, begin_run, summaries},
 };
 use causes::{Code, Note, PublicMessage};
@@ -10,12 +10,14 @@ use proto::{
     alert::AlertKind,
     event::RunEvent,
     model::{InitialModelData, ModelParts},
-    v1::RunAlert,
+    secure::introduction_message,
+    v1::{RunAlert, SumRequest, coordinator_message::Body},
 };
 use spec::{
     RunSpec, SpecError,
     schema::{
         Schema,
+        masked::{self, MaskedNegotiation, NegotiationStep, SCHEMA_ROUND},
         merge::{COMPARED_SITES_MAX, compares_newcomers, negotiate_for_run, unused_key_notes},
         negotiation::Negotiation,
         placeholder_label,
@@ -70,24 +72,66 @@ async fn with_model(parts: &RunContext, mut record: RunRecord) -> Result<RunReco
     made.await.map_err(failure)?
 }
 
-/// Merges the workers' descriptions in `descriptions` into one schema. Returns the record with that schema and its
-/// model, and notes for the operator.
-pub(crate) async fn negotiate(
+fn masked_step(actor: &RunActor) -> Option<&MaskedNegotiation> {
+    actor
+        .machine
+        .schema_negotiation()
+        .filter(|step| step.is_masked_step())
+        .and(actor.masked_schema.as_deref())
+}
+
+/// Returns the request before the first round: for initial weights, a description, or the masked sums of one.
+pub(crate) fn request(actor: &RunActor) -> Body {
+    let Some(asked) = masked_step(actor).map(MaskedNegotiation::request) else {
+        return Body::Model(messages::first_request(&actor.shared));
+    };
+    let run = actor.shared.id.clone();
+    let keys = asked.nonces.keys().filter_map(|site| actor.record.secure.as_ref()?.introductions.get(site));
+    let members = keys.map(|keys| introduction_message(&run, keys)).collect();
+    Body::SumScores(SumRequest {
+        run,
+        round: SCHEMA_ROUND,
+        plan: serde_json::json!(asked).to_string(),
+        members,
+    })
+}
+
+/// Merges the workers' `answers` into one schema, or into the next masked step.
+pub(crate) fn step(
+    actor: &RunActor,
+    answers: BTreeMap<String, String>,
+) -> impl Future<Output = Result<NegotiationStep, PublicMessage>> + use<> {
+    let (spec, state) = (actor.record.spec.clone(), masked_step(actor).cloned());
+    let refusal =
+        actor.machine.schema_negotiation().and_then(|step| step.refusal()).filter(|_| state.is_some());
+    let refusal =
+        refusal.map(|(site, why)| format!("site `{site}` did not add the masked sums of its columns: {why}"));
+    let merge = move || {
+        let step = match (refusal, state) {
+            (Some(refusal), _) => return Err(failure(refusal)),
+            (None, Some(state)) => {
+                return state.advance(&spec, &answers).map_err(|why| {
+                    failure(format!("the sites' data `{}` has no schema: {}", spec.data.name, why.join("; ")))
+                });
+            }
+            (None, None) if masked::is_needed(&spec) => MaskedNegotiation::start(&spec, answers),
+            (None, None) => negotiate_for_run(&spec, answers).map(NegotiationStep::Done),
+        };
+        step.map_err(|why| {
+            failure(format!("the sites' data `{}` do not fit together: {}", spec.data.name, why.join("; ")))
+        })
+    };
+    async { tokio::task::spawn_blocking(merge).await.map_err(failure)? }
+}
+
+/// Returns the record with a negotiated schema and its model, and notes for the operator. `kept` has the workers' answers.
+pub(crate) async fn adopt(
     parts: &RunContext,
     record: &RunRecord,
-    descriptions: BTreeMap<String, String>,
+    Negotiation { schema, mut notes }: Negotiation,
+    kept: BTreeMap<String, String>,
 ) -> Result<(RunRecord, Vec<Note>), PublicMessage> {
-    let founders = descriptions.keys().cloned().collect();
-    let (spec, kept) = (record.spec.clone(), descriptions.clone());
-    let agreed =
-        tokio::task::spawn_blocking(move || negotiate_for_run(&spec, descriptions)).await.map_err(failure)?;
-    let Negotiation { schema, mut notes } = agreed.map_err(|why| {
-        failure(format!(
-            "the sites' data `{}` do not fit together: {}",
-            record.spec.data.name,
-            why.join("; ")
-        ))
-    })?;
+    let founders = kept.keys().cloned().collect();
     let mut record = record.clone();
     record.history.founders = founders;
     if compares_newcomers(&record.spec, &schema) {

@@ -14,7 +14,8 @@ pub const COMPARED_SITES_MAX: usize = 64;
 /// A sender's name, and its descriptions or the reason why they cannot be parsed.
 type Sent = (String, Result<Vec<ProfiledSite>, String>);
 
-/// Negotiates a run's schema from the descriptions that its sites have sent as JSON.
+/// Negotiates a run's schema from the descriptions that its sites have sent as JSON. Those of masked training have no
+/// sums, so the schema has no scales.
 ///
 /// # Errors
 /// Lists every conflict between the sites, and between a site and `[data.variables]`.
@@ -24,6 +25,9 @@ pub fn negotiate_for_run(
 ) -> Result<Negotiation, Vec<String>> {
     if crate::survey::is_pending(spec) {
         return crate::survey::merge(spec, descriptions);
+    }
+    if super::masked::is_needed(spec) {
+        return Ok(super::masked::MaskedNegotiation::read(spec, descriptions)?.1);
     }
     merge(parse(descriptions), &RunRequirements::from_spec(spec))
 }
@@ -94,7 +98,7 @@ fn parse(descriptions: BTreeMap<String, String>) -> impl Iterator<Item = Sent> {
         .map(|(worker, text)| (worker, serde_json::from_str(&text).map_err(|error| error.to_string())))
 }
 
-fn merge(
+pub(super) fn merge(
     descriptions: impl Iterator<Item = Sent>,
     run: &RunRequirements,
 ) -> Result<Negotiation, Vec<String>> {

@@ -11,6 +11,7 @@ pub mod continuation;
 mod exact_sums;
 pub mod expression_inputs;
 mod images;
+pub mod masked;
 pub mod merge;
 pub mod negotiation;
 pub mod normalise;

@@ -10,7 +10,7 @@ use super::{
     column_merge::{SiteColumn, constant_reason, is_binary, join, kind, sites_by_value, summaries},
     normalise_name, normalise_value,
     profiles::{self, ComparedColumn, TableProfile},
-    requirements::{RunRequirements, declared_kind, numeric_codes},
+    requirements::{RunRequirements, Sums, declared_kind, numeric_codes},
     site_differences::{self, column_remark},
 };
 use crate::escape_control_characters;
@@ -140,8 +140,10 @@ pub(super) fn negotiate_tables(
         column: Column { name: first.label.name.clone(), kind: kind.clone() },
         reports: all.iter().map(|table| &table.label).collect(),
     });
-    let differences = profiles::compare(&all, &profiles, compared, outcome, run, &notes);
-    notes.splice(first_column_note..first_column_note, differences);
+    if run.sums == Sums::BySite {
+        let differences = profiles::compare(&all, &profiles, compared, outcome, run, &notes);
+        notes.splice(first_column_note..first_column_note, differences);
+    }
     if all.iter().all(|site| site.is_ordered) {
         let order = |site: &TableDescription| {
             let positions: BTreeMap<_, usize> =
@@ -248,7 +250,8 @@ fn negotiate_input(
             return Ok(Ok(kind));
         }
     }
-    let reason = constant_reason(&joined);
+    let awaits_sums = run.sums == Sums::Pending && matches!(joined, ColumnSummary::Number { .. });
+    let reason = constant_reason(&joined).filter(|_| !awaits_sums);
     // An analysis needs no scale, and it can summarise a column that is nearly constant.
     let kind = kind(joined).filter(|_| reason.is_none() || all[0].is_for_analysis());
     Ok(kind.ok_or_else(|| column_remark(name, format!("is left out: {}", reason.unwrap_or_default()))))

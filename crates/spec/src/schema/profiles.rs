@@ -68,6 +68,58 @@ fn moments(summary: &ColumnSummary) -> Option<(u64, f64, f64)> {
     Some((moments.count, mean, deviation))
 }
 
+/// Creates the comparison of `columns`. With `has_label`, the last one is the outcome.
+pub(super) fn comparison<'a>(
+    columns: impl Iterator<Item = &'a Column>,
+    has_label: bool,
+    run: &RunRequirements,
+) -> Comparison {
+    let expected = |Column { name, kind }: &Column| {
+        let expectation = match run.declared.get(name).and_then(super::DeclaredVariable::range) {
+            _ if run.is_local_stratum(name) => Expectation::Strata,
+            range => range.map_or(Expectation::Any, Expectation::Range),
+        };
+        (profile_column(name, kind), expectation)
+    };
+    let columns: Vec<_> = columns.map(expected).collect();
+    Comparison::new(&columns, has_label.then(|| Outcome { index: columns.len() - 1, is_predicted: true }))
+}
+
+/// Returns the profile of a column in a table of this many `rows`. Unless all sites have `sent` one, it is approximated.
+pub(super) fn column_profile(
+    rows: u64,
+    report: &ReportedColumn,
+    sent: Option<&ColumnProfile>,
+    is_sent_by_all: bool,
+) -> ColumnProfile {
+    let (moments, is_empty) = (moments(&report.told), report.told == ColumnSummary::Empty {});
+    match sent {
+        Some(profile) if is_sent_by_all && is_empty => profile.clone().without_values(),
+        Some(profile) if is_sent_by_all => profile.clone().with_exact_codes(moments),
+        _ if is_empty => ColumnProfile::empty(rows),
+        // The values of a categorical column have no counts.
+        _ if moments.is_none() && report.told.values().len() > 1 => {
+            ColumnProfile::default().with_association_of(sent)
+        }
+        _ => ColumnProfile::from_moments(rows, moments).with_association_of(sent),
+    }
+}
+
+/// Returns whether a `known` note already describes a difference in the codes of the column `name`.
+pub(super) fn is_known(finding: Finding, name: &String, known: &[Note]) -> bool {
+    matches!(finding.difference, Difference::Absent(_))
+        && known.iter().any(|note| note.is(Code::SiteDifference) && note.columns().contains(name))
+}
+
+fn about_column(finding: Finding, name: &str, text: String) -> Note {
+    finding.note(text).in_columns((finding.difference != Difference::Duplicate).then_some(name))
+}
+
+/// Describes a finding in the column `name`, without naming its sites.
+pub(super) fn unnamed_warning(comparison: &Comparison, finding: Finding, name: &str) -> Note {
+    about_column(finding, name, comparison.explain(finding, name, None)).about_unnamed_sites()
+}
+
 /// Returns the warnings about `columns` and `label`, apart from differences in codes that a `known` note describes.
 pub(super) fn compare<'a>(
     tables: &[TableDescription],
@@ -80,16 +132,9 @@ pub(super) fn compare<'a>(
     let is_complete = |column: &ComparedColumn<'_>| column.reports.len() == tables.len();
     columns.retain(is_complete);
     let label = label.filter(is_complete);
-    let outcome = label.as_ref().map(|_| Outcome { index: columns.len(), is_predicted: true });
+    let has_label = label.is_some();
     columns.extend(label);
-    let expected = |ComparedColumn { column: Column { name, kind }, .. }: &ComparedColumn<'_>| {
-        let expectation = match run.declared.get(name).and_then(super::DeclaredVariable::range) {
-            _ if run.is_local_stratum(name) => Expectation::Strata,
-            range => range.map_or(Expectation::Any, Expectation::Range),
-        };
-        (profile_column(name, kind), expectation)
-    };
-    let comparison = Comparison::new(&columns.iter().map(expected).collect::<Vec<_>>(), outcome);
+    let comparison = comparison(columns.iter().map(|compared| &compared.column), has_label, run);
     let mut sites = vec![Vec::new(); tables.len()];
     let sizes: Vec<u64> = tables.iter().map(|table| table.summed_rows().unwrap_or(0)).collect();
     for column in &columns {
@@ -100,28 +145,13 @@ pub(super) fn compare<'a>(
         // An approximate scale is comparable only with other approximations.
         let is_sent_by_all = sent.iter().all(Option::is_some);
         for (((site, report), sent), rows) in sites.iter_mut().zip(&column.reports).zip(sent).zip(&sizes) {
-            let moments = moments(&report.told);
-            let is_empty = report.told == ColumnSummary::Empty {};
-            site.push(match sent {
-                Some(profile) if is_sent_by_all && is_empty => profile.clone().without_values(),
-                Some(profile) if is_sent_by_all => profile.clone().with_exact_codes(moments),
-                _ if is_empty => ColumnProfile::empty(*rows),
-                // The values of a categorical column have no counts.
-                _ if moments.is_none() && report.told.values().len() > 1 => {
-                    ColumnProfile::default().with_association_of(sent)
-                }
-                _ => ColumnProfile::from_moments(*rows, moments).with_association_of(sent),
-            });
+            site.push(column_profile(*rows, report, sent, is_sent_by_all));
         }
     }
     let is_new = |(finding, _): &(Finding, _)| match finding.difference {
         // The sites of an analysis test for these themselves, with exact counts.
         Difference::Empty | Difference::Constant => !tables[0].is_for_analysis(),
-        Difference::Absent(_) => {
-            let name = &columns[finding.column].column.name;
-            !known.iter().any(|note| note.is(Code::SiteDifference) && note.columns().contains(name))
-        }
-        _ => true,
+        _ => !is_known(*finding, &columns[finding.column].column.name, known),
     };
     let note = |(finding, found): (Finding, Vec<usize>)| {
         warning(&comparison, finding, &columns[finding.column], tables, &found, run.is_masked)
@@ -139,12 +169,9 @@ fn warning(
     is_masked: bool,
 ) -> Note {
     let name = &column.name;
-    let note = |text: String| {
-        let columns = (finding.difference != Difference::Duplicate).then_some(name);
-        Note::warning(finding.code(), text).in_columns(columns)
-    };
+    let note = |text: String| about_column(finding, name, text);
     if is_masked || finding.difference == Difference::Leak {
-        return note(comparison.explain(finding, name, None)).about_unnamed_sites();
+        return unnamed_warning(comparison, finding, name);
     }
     let mean = |site: usize| Some((&tables[site].site, moments(&reports[site].told)?.1));
     // With equally many sites in each unit, all of them flag it.

@@ -24,7 +24,19 @@ pub(super) struct RunRequirements {
     /// Peers of all releases must derive the same bytes.
     pub(super) is_decentralised: bool,
     pub(super) is_masked: bool,
+    pub(super) sums: Sums,
     study: Option<analyses::study::Study>,
+}
+
+/// The sums in the descriptions of a training run.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Sums {
+    #[default]
+    BySite,
+    /// There are none yet.
+    Pending,
+    /// One description has those of all sites.
+    Pooled,
 }
 
 /// Returns the normalised names of the columns whose numbers a site reads as codes.
@@ -42,12 +54,17 @@ impl RunRequirements {
             declared: DeclaredVariables::from_spec(spec),
             outcomes,
             is_masked: spec.secure.is_some(),
+            sums: Sums::BySite,
             is_decentralised: spec.mode == crate::RunMode::Decentralised,
             strata: study.iter().flat_map(|study| study.private_strata()).map(normalise_name).collect(),
             cohort: crate::Cohort::for_run(spec).parse().unwrap_or_default(),
             has_filters: !crate::Cohort::for_run(spec).filters().is_empty(),
             study,
         }
+    }
+
+    pub(super) fn with_sums(self, sums: Sums) -> Self {
+        Self { sums, ..self }
     }
 
     /// Returns whether a column has categories only because one analysis needs them, while another would read numbers.

@@ -146,7 +146,8 @@ pub(super) fn negotiate(
     }
     // In training, a table with very few rows is not reliable evidence of a column's type or absence. Missing sums show
     // that only if another table has some. For an analysis, a small site reports doubtful columns as empty instead.
-    let has_sums = tables.iter().any(|table| !table.is_for_analysis() && table.summed_rows() > Some(0));
+    let has_sums = run.sums == super::requirements::Sums::BySite
+        && tables.iter().any(|table| !table.is_for_analysis() && table.summed_rows() > Some(0));
     let (small, tables): (Vec<_>, Vec<_>) =
         tables.into_iter().partition(|table| has_sums && table.summed_rows() == Some(0));
     let left_out = small.iter().map(|TableDescription { site, .. }| {

@@ -20,6 +20,7 @@ mod pooled_differences;
 mod round;
 mod run_setup;
 mod score_sums;
+mod screening;
 mod site_check;
 mod site_table;
 mod vector_checks;
@@ -193,6 +194,7 @@ impl JobRunner {
                     self.faulty.remove(&run);
                     if let Some(masking) = &self.masking {
                         masking.offered_scores().remove(&run);
+                        masking.offered_schemas().remove(&run);
                     }
                     self.reported.remove(&run);
                     self.sent_facts.remove(&run);
@@ -231,11 +233,12 @@ impl JobRunner {
             Err(refusal) => refusal,
             Ok(permit) => {
                 let selected = self.select_snapshot(&permit, false, cancel).await;
-                let Self { trainer, line, worker, descriptions, .. } = self;
+                let Self { trainer, line, worker, descriptions, masking, .. } = self;
                 let done = if selected.is_err() {
                     selected
                 } else if kind == JobKind::Schema {
-                    run_setup::describe(trainer, descriptions, line, order, &permit, cancel).await
+                    run_setup::describe(trainer, descriptions, line, masking.as_ref(), order, &permit, cancel)
+                        .await
                 } else {
                     run_setup::upload_weights(trainer, line, worker, order, &permit, cancel).await
                 };

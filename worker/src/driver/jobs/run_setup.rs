@@ -7,7 +7,10 @@ use super::{
     BlockingTrainer, Checked, Contents, DataDescriber, JobChannel, JobError, JobPermit, PendingDisclosure,
     digest_of, unless_cancelled,
 };
-use crate::transfer::UploadOutcome;
+use crate::{
+    driver::{masked_schema::PendingSchema, secure::MaskingHandle},
+    transfer::UploadOutcome,
+};
 use algorithms::Vector;
 use proto::{
     limits::MESSAGE_BYTES,
@@ -21,7 +24,10 @@ use site::{
     message::{Assignment, RunSetupRequest},
     trainers::initial_weights::first_model,
 };
-use spec::names::WorkerName;
+use spec::{
+    names::WorkerName,
+    schema::masked::{self, SchemaOffer},
+};
 use std::sync::Arc;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -62,6 +68,7 @@ pub(super) async fn describe(
     trainer: &mut BlockingTrainer,
     descriptions: &DataDescriber,
     line: &mut JobChannel,
+    masking: Option<&MaskingHandle>,
     order: &RunSetupRequest,
     permit: &JobPermit,
     cancel: &CancellationToken,
@@ -73,7 +80,7 @@ pub(super) async fn describe(
         let disclosure = PendingDisclosure::statistics(&scales, spent);
         permit.release(message(scales), disclosure, contents).await?
     } else {
-        description(descriptions, permit, cancel, message).await?
+        description(descriptions, permit, masking, cancel, message).await?
     };
     if permit.plan.pipeline().is_analysis() {
         let run = order.run.clone();
@@ -99,7 +106,7 @@ pub(super) async fn describe_late(
     let sent = async {
         let permit = gateway.admit(run, 0, spec, JobKind::Schema)?;
         let message = |sites| Body::Description(v1::DataDescription { run: run.to_string(), sites });
-        line.send(description(descriptions, &permit, cancel, message).await?, cancel).await;
+        line.send(description(descriptions, &permit, None, cancel, message).await?, cancel).await;
         Ok::<_, JobError>(())
     };
     match sent.await {
@@ -121,20 +128,34 @@ pub(super) async fn check_memory(trainer: &mut BlockingTrainer, permit: &JobPerm
     }
 }
 
-/// Describes this worker's data, and releases the `message` that holds the description.
+/// Describes this worker's data, and releases the `message` that holds the description. For masked training, it has no
+/// sums, which `masking` keeps for the next step.
 pub(super) async fn description<T: Send + 'static>(
     descriptions: &DataDescriber,
     permit: &JobPermit,
+    masking: Option<&MaskingHandle>,
     cancel: &CancellationToken,
     message: impl FnOnce(String) -> T,
 ) -> Result<Checked<T>, JobError> {
-    let descriptions = descriptions.clone();
+    let (descriptions, has_profiles) = (descriptions.clone(), descriptions.sends_profiles());
     let spec = Arc::clone(permit.plan.spec());
     let checking = permit.clone();
     let describing =
         spawn_blocking(move || checking.check_selection().and_then(|()| Ok(descriptions.describe(&spec)?)));
-    let (sites, contents) =
+    let (mut sites, mut contents) =
         unless_cancelled(cancel, describing).await?.map_err(|_| JobError::Cancelled)??;
+    if masked::is_needed(permit.plan.spec()) {
+        let described: Vec<_> = serde_json::from_str(&sites).map_err(JobError::panicked)?;
+        let nonce = proto::digest::Digest(identity::random()).to_string();
+        sites = serde_json::json!(SchemaOffer::new(&described, nonce.clone(), has_profiles)).to_string();
+        let pending =
+            PendingSchema { permit: permit.clone(), nonce, sites: described, contents: contents.clone() };
+        if let Some(masking) = masking {
+            masking.offered_schemas().insert(permit.run.clone(), Arc::new(pending));
+        }
+        contents.notes =
+            vec!["only names, types and frequent values; the sums are sent under masks".to_owned()];
+    }
     if sites.len() > MESSAGE_BYTES / 2 {
         let detail = format!(
             "the description of {} is too large: {} bytes",
@@ -145,7 +166,7 @@ pub(super) async fn description<T: Send + 'static>(
     }
     let (disclosure, bytes) = (PendingDisclosure::text(DisclosureKind::Statistics, &sites), sites.len());
     let released = permit.release(message(sites), disclosure, contents).await?;
-    tracing::info!(run = %permit.run, bytes, "sent the names, kinds and sums of the data");
+    tracing::info!(run = %permit.run, bytes, "sent the description of the data");
     Ok(released)
 }
 

@@ -197,8 +197,9 @@ async fn examine(
             "the size limits can be checked only when the columns fit",
         ));
     } else if kind == JobKind::Schema {
-        reply.description =
-            run_setup::description(&runner.descriptions, permit, &never, |sites| sites).await?.into_inner();
+        reply.description = run_setup::description(&runner.descriptions, permit, None, &never, |sites| sites)
+            .await?
+            .into_inner();
     } else if permit.plan.pipeline().is_analysis() {
         // Unless it is remembered, a cohort could be changed by one person at a time.
         let (id, remember) = (permit.run.clone(), !expressions::list(&spec).is_empty());
