@@ -1,5 +1,6 @@
 //! Reads what commands are given: run files, data and model files.
 
+pub(crate) mod analysed_tables;
 pub(crate) mod column_list;
 pub(crate) mod data_check;
 pub(crate) mod missing_data;

@@ -55,6 +55,12 @@ const NO_SCORES: &str =
 const ANALYSES: &str = r#"analyses = ["describe", "glm", "cox", "kaplan-meier", "trees", "thresholds"]  # the statistics that may run
 expressions = true  # runs may filter rows and derive variables
 "#;
+const STUDY: &str = r#"site_variable = true  # runs may show this site's own results, as a meta-analysis does
+counts = "pooled-across-runs"  # under masks, minimums apply to all sites together, as the coordinator and they report them
+explain_refusals = true  # the analyst learns which rule declines a run, but no count
+"#;
+const POOLED_TRUST: &str = "masked analyses apply the minimum to all sites together, which trusts the coordinator and the other \
+    sites to report their counts honestly; to count only this site's rows, set `counts = \"site\"`";
 
 /// The sections, and the notes to print for the owner.
 pub(crate) struct SiteSections {
@@ -93,16 +99,20 @@ impl SiteSections {
             ]);
         }
         let analyses = if kind == SiteKind::Worker { ANALYSES } else { "" };
+        let study = if kind == SiteKind::Worker { STUDY } else { "" };
         let policy = match preset {
-            Preset::Open => format!("\n[policy]\n{ALL_RUNS}{ALL_SCORES}{MINIMUM}{PROFILES}{analyses}"),
+            Preset::Open => format!("\n[policy]\n{ALL_RUNS}{ALL_SCORES}{MINIMUM}{PROFILES}{analyses}{study}"),
             Preset::Consortium => {
-                format!("\n[policy]\n{APPROVED_RUNS}{POOLED_SCORES}{MINIMUM}{PROFILES}{analyses}")
+                format!("\n[policy]\n{APPROVED_RUNS}{POOLED_SCORES}{MINIMUM}{PROFILES}{analyses}{study}")
             }
             Preset::Private => {
                 format!("\n[policy]\n{APPROVED_RUNS}{NO_SCORES}{MINIMUM}{analyses}\n[budgets]\n{budgets}")
             }
         };
         text += &policy;
+        notes.extend(
+            (preset == Preset::Consortium && kind == SiteKind::Worker).then(|| POOLED_TRUST.to_owned()),
+        );
         Ok(Self { text, notes })
     }
 }
@@ -231,4 +241,22 @@ fn data_section(key: &str, source: &DataSource) -> Result<String, CommandError> 
     text.extend(["kind", "path"].into_iter().filter_map(|key| Some(entry(key, keys.remove(key)?))));
     text.extend(keys.into_iter().map(|(key, value)| entry(CONFIGURATION.standard_name(&key), value)));
     Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_simulator_applies_the_policy_that_the_preset_writes() {
+        let sections = SiteSections::new(
+            SiteKind::Worker,
+            Preset::Consortium,
+            &mut std::collections::BTreeMap::new(),
+            None,
+        );
+        let config: ::site::Config =
+            toml::from_str(&format!("name = 'a'\n{}", sections.unwrap().text)).unwrap();
+        assert_eq!(config.policy, ::site::config::policy::SitePolicy::consortium());
+    }
 }

@@ -201,7 +201,8 @@ pub fn compare_analysis(
             )));
         }
     };
-    let fitted = simulate(&spec, source, AnalysisOptions::default());
+    let fitted =
+        simulate(&spec, source, AnalysisOptions::default(), &simulation::analysis::SimulatedPolicy::Ignored);
     let fitted = fitted.map_err(|error| failed(format!("training alone failed: {error}")))?.report.model;
     let alone = fitted.map(|model| Predictor::from_json(model.json())).transpose().map_err(failed)?;
     let alone = alone.filter(is_plain).ok_or_else(|| CommandError::usage(ONE_MODEL))?;

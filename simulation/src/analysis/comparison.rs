@@ -1,9 +1,6 @@
 //! Compares the trees or the regression of all sites with those of each site alone.
 
-use super::{
-    AnalysisFailure, AnalysisOptions, Cells, PooledRows, RowIdentities, SimulatedPolicy, SiteRows,
-    simulate_rows,
-};
+use super::{AnalysisFailure, AnalysisOptions, Cells, PooledRows, RowIdentities, SiteRows, simulate_rows};
 use crate::cross_validation::{Comparison, FoldRoles, ScoredRows};
 use algorithms::evaluation::{
     LOSS, MAIN_SCORES, Metric, MetricTransform, Metrics, ScoreCounts, assess_logits,
@@ -71,17 +68,12 @@ fn fit(
     spec: &RunSpec,
     source: &DataSource,
     options: AnalysisOptions,
-    policy: SimulatedPolicy,
     roles: FoldRoles,
     only: Option<usize>,
 ) -> Result<(Predictor, Vec<HeldOut>), AnalysisFailure> {
     let mut held_out = Vec::new();
-    let fitted = simulate_rows(
-        spec,
-        source,
-        options,
-        policy,
-        &mut |columns, names, SiteRows { values, identities }| {
+    let fitted =
+        simulate_rows(spec, source, options, &mut |columns, names, SiteRows { values, identities }| {
             for (index, (own, identities)) in values.iter_mut().zip(identities).enumerate() {
                 let (values, people) = hold_out(own, identities, roles);
                 held_out.push(HeldOut {
@@ -94,8 +86,7 @@ fn fit(
                     own.iter_mut().for_each(Vec::clear);
                 }
             }
-        },
-    )?;
+        })?;
     let model = fitted.report.model.map(|model| Predictor::from_json(model.json())).transpose();
     let model = model.map_err(|error| AnalysisFailure::Failed(error.to_string()))?;
     let is_comparable =
@@ -173,7 +164,6 @@ pub fn compare_sites(
     spec: &RunSpec,
     source: &DataSource,
     options: AnalysisOptions,
-    policy: SimulatedPolicy,
 ) -> Result<Comparison, AnalysisFailure> {
     if spec.pipeline().is_private() {
         return Err(AnalysisFailure::Failed(
@@ -184,9 +174,9 @@ pub fn compare_sites(
     let scored = site_rows.as_deref().map_or(ScoredRows::HeldOut, |rows| ScoredRows::for_sites(rows, 0));
     let (mut fits, mut overall) = (Vec::new(), Vec::new());
     for roles in scored.fits() {
-        let (federated, sites) = fit(spec, source, options, policy, roles, None)?;
+        let (federated, sites) = fit(spec, source, options, roles, None)?;
         let compare = |(index, rows): (usize, &HeldOut)| {
-            let scores = match fit(spec, source, options, policy, roles, Some(index)) {
+            let scores = match fit(spec, source, options, roles, Some(index)) {
                 Ok((alone, _)) => {
                     let shared = score(&federated, rows)?;
                     Ok([score(&alone, rows)?, shared.clone(), shared])
@@ -233,7 +223,7 @@ pub fn compare_private(
     exact.data.held_out = None;
     let exact = RunSpec::from_toml(&spec::project::to_run_file(&exact)?)?;
     let options = AnalysisOptions { sites: Some(1), ..AnalysisOptions::default() };
-    let fitted = simulate_rows(&exact, source, options, SimulatedPolicy::default(), &mut |_, _, rows| {
+    let fitted = simulate_rows(&exact, source, options, &mut |_, _, rows| {
         rows.values[0].clone_from(&training);
         rows.identities[0] = RowIdentities { people: None, identifiers: analyses::Identifiers::new() };
     })?;
@@ -273,7 +263,7 @@ pub fn score_analysis(
     let options = AnalysisOptions { sites: Some(1), ..AnalysisOptions::default() };
     let mut overall = Vec::new();
     for roles in scored.fits() {
-        let (model, _) = fit(spec, source, options, SimulatedPolicy::default(), roles, None)?;
+        let (model, _) = fit(spec, source, options, roles, None)?;
         add_groups(&mut overall, &score_folds(&model, spec, source, roles)?);
     }
     Ok(overall)

@@ -2,16 +2,19 @@
 //! real federation, so the report is the same, apart from the noise of a private run.
 
 pub mod comparison;
+mod screening;
+
+pub use screening::SimulatedPolicy;
 
 use crate::secure::check_members;
 use analyses::{
     AnalysisKind, Report, SiteRules, State, Step,
-    disclosure::{CountScope, ROWS_PER_PARAMETER, RowSelection, SiteLimits, SizeLayout},
+    disclosure::{RowSelection, SiteLimits},
     report::Cell,
 };
 use causes::{Code, EscapeName, Note};
 use coordinator::{AnswerSum, adopt_schema, complete_report};
-use data::{AnalysisTables, DataError, DataSource, TableColumns, resident::KeyColumn};
+use data::{AnalysisTables, DataError, DataSource, SelectedData, TableColumns, resident::KeyColumn};
 use privacy::sampler::NoiseKey;
 use rayon::prelude::*;
 use spec::{
@@ -19,11 +22,8 @@ use spec::{
     plan::{RunPlan, Target},
     schema::{merge::negotiate_simulated, negotiation::Negotiation},
 };
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
-use training::{LocalNoise, PooledCounts, PrivacyPlan, SiteAnalysis, TrainError, generate_key};
+use std::sync::{Arc, Mutex, PoisonError};
+use training::{LocalNoise, PrivacyPlan, SiteAnalysis, TrainError, generate_key};
 
 /// Why a simulated analysis has no result.
 #[derive(Debug, thiserror::Error)]
@@ -34,6 +34,9 @@ pub enum AnalysisFailure {
     /// The data cannot be read or split.
     #[error(transparent)]
     Data(#[from] DataError),
+    /// A key of the simulated policy is invalid.
+    #[error("--policy: {0}")]
+    Policy(String),
     /// The sites' tables conflict, a site refuses to answer, or the pooled data has no result.
     #[error("{0}")]
     Failed(String),
@@ -48,44 +51,6 @@ pub struct AnalysisOptions {
     pub reproducible_noise: bool,
 }
 
-/// The keys of `[policy]` that a simulation can give to all of its sites.
-#[derive(Debug, Clone, Copy, serde::Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub struct SimulatedPolicy {
-    counts: CountScope,
-    rows_per_parameter: f64,
-}
-
-impl Default for SimulatedPolicy {
-    fn default() -> Self {
-        Self { counts: CountScope::Site, rows_per_parameter: ROWS_PER_PARAMETER }
-    }
-}
-
-impl SimulatedPolicy {
-    /// Returns the size limits that secure aggregation does not lift. The run's `min_count` stands for `min_records`.
-    fn limits(self, spec: &RunSpec) -> Result<SiteLimits, SpecError> {
-        if self.counts.is_pooled() && !spec.pipeline().is_masked() {
-            return Err(SpecError::new("secure", "only a masked analysis has pooled counts; add [secure]"));
-        }
-        if self.rows_per_parameter < 1.0 {
-            return Err(SpecError::new(
-                "policy.rows_per_parameter",
-                format!("is {}, expected at least 1", self.rows_per_parameter),
-            ));
-        }
-        let min_count = spec::study(spec).map_or(1, |study| study.min_count());
-        let mut limits = SiteLimits::new(SiteRules { min_count, allows_small_counts: true });
-        (limits.counts, limits.rows_per_parameter) = (self.counts, self.rows_per_parameter);
-        limits.sends_profiles = true;
-        if spec.pipeline().is_masked() {
-            limits.scores = algorithms::evaluation::ScorePolicy::Pooled;
-        }
-        limits.reveals_site = spec::analyses_site(spec);
-        Ok(limits)
-    }
-}
-
 /// The outcome of a simulated analysis.
 #[derive(Debug)]
 pub struct SimulatedAnalysis {
@@ -95,6 +60,8 @@ pub struct SimulatedAnalysis {
     pub rounds: u64,
     /// The ε that each site has spent, if the run is private.
     pub epsilon: Option<f64>,
+    /// What sites with the preset `consortium` would hide or refuse, unless a policy was applied.
+    pub predictions: Vec<Note>,
 }
 
 /// Runs the analysis of `spec` on the tables of `source`, on the current thread pool.
@@ -105,21 +72,19 @@ pub fn simulate(
     spec: &RunSpec,
     source: &DataSource,
     options: AnalysisOptions,
+    policy: &SimulatedPolicy,
 ) -> Result<SimulatedAnalysis, AnalysisFailure> {
-    simulate_with_policy(spec, source, options, SimulatedPolicy::default())
+    SimulatedSites::open(spec, source, options, policy, None)?.run(options)
 }
 
-/// Like [`simulate`], at sites that all have `policy`.
+/// Returns what sites with the preset `consortium` would hide or refuse, and computes no result.
 ///
 /// # Errors
-/// The same as for [`simulate`].
-pub fn simulate_with_policy(
-    spec: &RunSpec,
-    source: &DataSource,
-    options: AnalysisOptions,
-    policy: SimulatedPolicy,
-) -> Result<SimulatedAnalysis, AnalysisFailure> {
-    simulate_rows(spec, source, options, policy, &mut |_, _, _| {})
+/// Fails if the data cannot be read or does not fit the run.
+pub fn predict_disclosure_rules(spec: &RunSpec, source: &DataSource) -> Result<Vec<Note>, AnalysisFailure> {
+    Ok(SimulatedSites::open(spec, source, AnalysisOptions::default(), &SimulatedPolicy::Predicted, None)?
+        .screened
+        .notes)
 }
 
 /// The values of each site, by column.
@@ -134,108 +99,192 @@ struct SiteRows<'a> {
 /// Changes the rows of the sites, given the columns and the sites' names.
 type SelectRows<'a> = dyn FnMut(&[analyses::Column], &[String], SiteRows<'_>) + 'a;
 
-/// Like [`simulate_with_policy`]. `select` receives the columns and the sites' names, and may remove rows. A site without
-/// rows takes no part.
+/// Like [`simulate`], without disclosure rules. `select` receives the columns and the sites' names, and may remove rows. A
+/// site without rows takes no part.
 fn simulate_rows(
     spec: &RunSpec,
     source: &DataSource,
     options: AnalysisOptions,
-    policy: SimulatedPolicy,
     select: &mut SelectRows<'_>,
 ) -> Result<SimulatedAnalysis, AnalysisFailure> {
-    let mut limits = policy.limits(spec)?;
-    let PooledRows { spec, mut notes, mut sites, people, identifiers, cells } =
-        PooledRows::read(spec, &source.for_run(spec, None)?)?;
-    let has_built_in_site = || match &cells {
-        Cells::Exact(tables) => Ok(tables.has_built_in_site()),
-        Cells::Private(_) => data::uses_built_in_site(source, &spec),
-    };
-    limits.reveals_site &= has_built_in_site()?;
-    if options.sites.is_some() && has_built_in_site()? {
-        return Err(AnalysisFailure::Failed(
-            "`site` has no meaning in a random split: give one table per site, or `--read key=COLUMN`"
-                .to_owned(),
-        ));
-    }
-    if let Some(count) = options.sites {
-        sites = match units(&spec, &identifiers).or(people.as_ref()) {
-            Some(people) => random_sites_by_person(people, count, spec.seed)?,
-            None => random_sites(sites.of.len(), count, spec.seed)?,
+    SimulatedSites::open(spec, source, options, &SimulatedPolicy::Ignored, Some(select))?.run(options)
+}
+
+/// The sites of a run, ready for its first question.
+struct SimulatedSites {
+    run: RunPlan,
+    plan: Arc<PlannedAnalysis>,
+    privacy: Option<Arc<PrivacyPlan>>,
+    names: Vec<String>,
+    sites: Vec<SiteAnalysis>,
+    notes: Vec<Note>,
+    /// The number of rows that the filters keep.
+    selected: u64,
+    screened: screening::Screened,
+}
+
+impl SimulatedSites {
+    fn open(
+        spec: &RunSpec,
+        source: &DataSource,
+        options: AnalysisOptions,
+        policy: &SimulatedPolicy,
+        select: Option<&mut SelectRows<'_>>,
+    ) -> Result<Self, AnalysisFailure> {
+        let describes_sums = spec.asks_for_schema() && !spec.pipeline().is_masked();
+        let PooledRows { spec, mut notes, mut sites, people, identifiers, cells } =
+            PooledRows::read(spec, &source.for_run(spec, None)?)?;
+        let has_built_in_site = match &cells {
+            Cells::Exact(tables) => tables.has_built_in_site(),
+            Cells::Private(_) => data::uses_built_in_site(source, &spec)?,
         };
-    }
-    notes.extend(data::people::several_clients_note(
-        people.iter().flatten().copied().zip(sites.of.iter().copied()),
-    ));
-    let people = split(Vec::from_iter(people), &sites).into_iter().map(|mut column| column.pop());
-    let mut people: Vec<_> = people
-        .zip(split_clusters(identifiers, &sites, &mut notes))
-        .map(|(people, identifiers)| RowIdentities { people, identifiers })
-        .collect();
-    let run = RunPlan::from_validated(spec, Target::Simulator)?;
-    let spec = run.spec();
-    check_members(&run, sites.names.len())?;
-    let privacy = PrivacyPlan::from_plan(&run, 0)?.map(Arc::new);
-    let noise = privacy.as_ref().map(|privacy| privacy.numbers().noise_multiplier);
-    let plan = Arc::new(PlannedAnalysis::for_sums(spec, noise, sites.names.len())?);
-    let (exclusions, columns) = match cells {
-        Cells::Exact(tables) => {
-            notes.extend(site_warnings(spec, &plan, &tables, &notes));
-            (tables.cohort().exclusions_by_site(&sites.names), tables.into_columns(&plan.columns)?)
+        if options.sites.is_some() && has_built_in_site {
+            return Err(AnalysisFailure::Failed(
+                "`site` has no meaning in a random split: give one table per site, or `--read key=COLUMN`"
+                    .to_owned(),
+            ));
         }
-        Cells::Private(columns) => (Vec::new(), columns),
-    };
-    let (mut exclusions, mut values) = (exclusions.into_iter(), split(columns.values, &sites));
-    let KeyColumn { mut names, of } = sites;
-    let rows = |site: &[Vec<f64>]| site.first().map_or(0, Vec::len);
-    let had_rows: Vec<bool> = values.iter().map(|site| rows(site) > 0).collect();
-    let before: usize = values.iter().map(|site| rows(site)).sum();
-    select(&plan.context.columns, &names, SiteRows { values: &mut values, identities: &mut people });
-    for site in (0..values.len()).rev().filter(|site| had_rows[*site]) {
-        if rows(&values[site]) == 0 {
-            drop((names.remove(site), values.remove(site), people.remove(site)));
-        }
-    }
-    let selected = of.len() as u64 - before.saturating_sub(values.iter().map(|site| rows(site)).sum()) as u64;
-    let open = |((name, values), people): ((&String, _), _)| {
-        open_site(spec, &plan, values, people, limits, exclusions.next().unwrap_or_default())
-            .map_err(|error| refusal(name, &error))
-    };
-    let mut sites: Vec<SiteAnalysis> =
-        names.iter().zip(values).zip(people).map(open).collect::<Result<_, _>>()?;
-    let has_size_round = limits.counts.is_pooled() && privacy.is_none();
-    check_limits(&mut sites, &names, has_size_round.then(|| plan.size_layout(spec)).transpose()?.as_ref())?;
-    let mut state = plan.analysis.start();
-    for round in u64::from(has_size_round)..plan.round_limit {
-        let noise = |site: usize| {
-            let seeded = || {
-                NoiseKey::new(*blake3::hash(format!("{} {round} {site}", spec.seed).as_bytes()).as_bytes())
+        if let Some(count) = options.sites {
+            sites = match units(&spec, &identifiers).or(people.as_ref()) {
+                Some(people) => random_sites_by_person(people, count, spec.seed)?,
+                None => random_sites(sites.of.len(), count, spec.seed)?,
             };
-            let key = || if options.reproducible_noise { Ok(seeded()) } else { generate_key() };
-            privacy.as_ref().map(|privacy| Ok(LocalNoise::new(Arc::clone(privacy), key()?))).transpose()
+        }
+        notes.extend(data::people::several_clients_note(
+            people.iter().flatten().copied().zip(sites.of.iter().copied()),
+        ));
+        let people = split(Vec::from_iter(people), &sites).into_iter().map(|mut column| column.pop());
+        let mut people: Vec<_> = people
+            .zip(split_clusters(identifiers, &sites, &mut notes))
+            .map(|(people, identifiers)| RowIdentities { people, identifiers })
+            .collect();
+        let run = RunPlan::from_validated(spec, Target::Simulator)?;
+        let spec = run.spec();
+        check_members(&run, sites.names.len())?;
+        let privacy = PrivacyPlan::from_plan(&run, 0)?.map(Arc::new);
+        let noise = privacy.as_ref().map(|privacy| privacy.numbers().noise_multiplier);
+        let plan = Arc::new(PlannedAnalysis::for_sums(spec, noise, sites.names.len())?);
+        let (exclusions, columns) = match cells {
+            Cells::Exact(tables) => {
+                notes.extend(site_warnings(spec, &plan, &tables, &notes));
+                (tables.cohort().exclusions_by_site(&sites.names), tables.into_columns(&plan.columns)?)
+            }
+            Cells::Private(columns) => (Vec::new(), columns),
         };
-        let length = plan
-            .analysis
-            .answer_length(&state.question)
-            .map_err(|error| AnalysisFailure::Failed(error.to_string()))?;
-        let sum = sum_answers(&mut sites, &state, length, noise)
-            .map_err(|(site, error)| refusal(&names[site], &error))?;
-        match plan.analysis.step(&state, &sum).map_err(|error| AnalysisFailure::Failed(error.to_string()))? {
-            Step::Ask(next) => state = next,
-            Step::Done(mut report) => {
-                note_unexplained_rows(&mut report, spec, selected);
-                names.sort();
-                let privacy = privacy.as_ref().map(|privacy| (privacy.spec(), privacy.numbers()));
-                let epsilon = privacy.map(|(_, noise)| noise.whole.epsilon);
-                let report = spec::with_labels(spec, *report);
-                let report = complete_report(report, names, notes, privacy);
-                return Ok(SimulatedAnalysis { report, rounds: round + 1, epsilon });
+        let (mut exclusions, mut values) = (exclusions.into_iter(), split(columns.values, &sites));
+        let KeyColumn { mut names, of } = sites;
+        let rows = |site: &[Vec<f64>]| site.first().map_or(0, Vec::len);
+        let had_rows: Vec<bool> = values.iter().map(|site| rows(site) > 0).collect();
+        let before: usize = values.iter().map(|site| rows(site)).sum();
+        // A random split gives the rows that a filter excludes no site.
+        let has_whole_tables = select.is_none() && options.sites.is_none() && privacy.is_none();
+        let mut selections =
+            if has_whole_tables { row_selections(spec, source, &plan, &names)? } else { Vec::new() }
+                .into_iter();
+        if let Some(select) = select {
+            select(&plan.context.columns, &names, SiteRows { values: &mut values, identities: &mut people });
+        }
+        for site in (0..values.len()).rev().filter(|site| had_rows[*site]) {
+            if rows(&values[site]) == 0 {
+                drop((names.remove(site), values.remove(site), people.remove(site)));
             }
         }
+        let selected =
+            of.len() as u64 - before.saturating_sub(values.iter().map(|site| rows(site)).sum()) as u64;
+        let open = |((name, values), people): ((&String, _), _)| {
+            open_site(
+                spec,
+                &plan,
+                values,
+                people,
+                selections.next().unwrap_or_default(),
+                exclusions.next().unwrap_or_default(),
+            )
+            .map_err(|error| refusal(name, &error))
+        };
+        let mut sites: Vec<SiteAnalysis> =
+            names.iter().zip(values).zip(people).map(open).collect::<Result<_, _>>()?;
+        let screened =
+            screening::screen(spec, policy, &names, &mut sites, [describes_sums, has_built_in_site])?;
+        Ok(Self { run, plan, privacy, names, sites, notes, selected, screened })
     }
-    Err(AnalysisFailure::Failed(format!(
-        "the analysis has no result after its limit of {} rounds",
-        plan.round_limit
-    )))
+
+    fn run(self, options: AnalysisOptions) -> Result<SimulatedAnalysis, AnalysisFailure> {
+        let Self { run, plan, privacy, mut names, mut sites, notes, selected, screened } = self;
+        let (spec, mut state) = (run.spec(), plan.analysis.start());
+        for round in screened.rounds..plan.round_limit {
+            let noise = |site: usize| {
+                let seeded = || {
+                    NoiseKey::new(
+                        *blake3::hash(format!("{} {round} {site}", spec.seed).as_bytes()).as_bytes(),
+                    )
+                };
+                let key = || if options.reproducible_noise { Ok(seeded()) } else { generate_key() };
+                privacy.as_ref().map(|privacy| Ok(LocalNoise::new(Arc::clone(privacy), key()?))).transpose()
+            };
+            let length = plan
+                .analysis
+                .answer_length(&state.question)
+                .map_err(|error| AnalysisFailure::Failed(error.to_string()))?;
+            let sum = sum_answers(&mut sites, &state, length, noise)
+                .map_err(|(site, error)| refusal(&names[site], &error))?;
+            match plan
+                .analysis
+                .step(&state, &sum)
+                .map_err(|error| AnalysisFailure::Failed(error.to_string()))?
+            {
+                Step::Ask(next) => state = next,
+                Step::Done(mut report) => {
+                    if !screened
+                        .hidden
+                        .as_ref()
+                        .is_some_and(analyses::disclosure::HiddenCells::has_left_out_rows)
+                    {
+                        note_unexplained_rows(&mut report, spec, selected);
+                    }
+                    if let Some(hidden) = screened.hidden {
+                        hidden.apply(&mut report);
+                    }
+                    names.sort();
+                    let privacy = privacy.as_ref().map(|privacy| (privacy.spec(), privacy.numbers()));
+                    let epsilon = privacy.map(|(_, noise)| noise.whole.epsilon);
+                    let report = spec::with_labels(spec, *report);
+                    let report = complete_report(report, names, notes, privacy);
+                    return Ok(SimulatedAnalysis {
+                        report,
+                        rounds: round + 1,
+                        epsilon,
+                        predictions: screened.notes,
+                    });
+                }
+            }
+        }
+        Err(AnalysisFailure::Failed(format!(
+            "the analysis has no result after its limit of {} rounds",
+            plan.round_limit
+        )))
+    }
+}
+
+/// Returns how the rows of each of the sites `names` derive from its table. The list is empty for a run without expressions.
+fn row_selections(
+    spec: &RunSpec,
+    source: &DataSource,
+    plan: &PlannedAnalysis,
+    names: &[String],
+) -> Result<Vec<RowSelection>, DataError> {
+    let columns: Vec<String> = plan.columns.iter().map(|column| column.name.clone()).collect();
+    let SelectedData { selection, sites: Some(sites), .. } =
+        SelectedData::read(source, spec, None, &columns)?
+    else {
+        return Ok(Vec::new());
+    };
+    let positions = split(vec![(0..sites.of.len()).collect()], &sites);
+    let by_name: std::collections::BTreeMap<_, _> = sites.names.iter().zip(positions).collect();
+    Ok(names
+        .iter()
+        .map(|name| by_name.get(name).map_or_default(|positions| selection.part(&positions[0])))
+        .collect())
 }
 
 /// The rows of all sites, and the run file with their schema.
@@ -324,44 +373,16 @@ fn open_site(
     plan: &Arc<PlannedAnalysis>,
     mut values: Vec<Vec<f64>>,
     RowIdentities { mut people, identifiers }: RowIdentities,
-    limits: SiteLimits,
+    selection: RowSelection,
     exclusions: Vec<analyses::cohort::Exclusion>,
 ) -> Result<SiteAnalysis, TrainError> {
     if let Some(people) = people.take_if(|_| spec.pipeline().is_private()) {
         data::bound_contributions(&mut values, &people, spec::rows_per_person(spec));
     }
     let rows = SiteAnalysis::columns(plan, values, people, identifiers)?.with_exclusions(exclusions);
-    SiteAnalysis::open(spec, Arc::clone(plan), rows, RowSelection::default(), limits)
-}
-
-/// Runs the size round if there is a `layout`, and applies each site's limits. An error names all sites that refuse.
-fn check_limits(
-    sites: &mut [SiteAnalysis],
-    names: &[String],
-    layout: Option<&SizeLayout>,
-) -> Result<(), AnalysisFailure> {
-    let mut totals = AnswerSum::default();
-    for (site, layout) in sites.iter().zip(layout.into_iter().cycle()) {
-        totals
-            .add(layout.answer(site.audit()), layout.words())
-            .map_err(|error| AnalysisFailure::Failed(error.to_string()))?;
-    }
-    let totals = totals.into_integers();
-    let pooled = layout.map_or(PooledCounts::Unavailable, |layout| PooledCounts::Known(layout, &totals));
-    let mut refusals: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (site, name) in sites.iter_mut().zip(names) {
-        if let Err(error) = site.check(pooled) {
-            refusals.entry(error.to_string()).or_default().push(format!("`{}`", name.escape_name()));
-        }
-    }
-    let line = |(why, names): (&String, &Vec<String>)| {
-        format!("site{} {} cannot answer: {why}", if names.len() == 1 { "" } else { "s" }, names.join(", "))
-    };
-    let mut lines: Vec<String> = refusals.iter().map(line).collect();
-    if lines.iter().any(|line| line.contains("`policy.")) {
-        lines.push("to simulate such a policy, add `--policy KEY=VALUE`".to_owned());
-    }
-    if lines.is_empty() { Ok(()) } else { Err(AnalysisFailure::Failed(lines.join("; "))) }
+    // The screening sets the limits.
+    let limits = SiteLimits::new(SiteRules { min_count: 0, allows_small_counts: true });
+    SiteAnalysis::open(spec, Arc::clone(plan), rows, selection, limits)
 }
 
 fn refusal(site: &str, error: &TrainError) -> AnalysisFailure {

@@ -2,7 +2,7 @@
 
 use super::{SimulateArgs, other_model::OtherModel};
 use crate::{
-    inputs::run_file::invalid,
+    inputs::analysed_tables::{command_error, find_source},
     terminal::{output, summary as result},
 };
 use analyses::Report;
@@ -11,11 +11,8 @@ use data::DataSource;
 use owner_console::report_file::ReportFile;
 use serde_json::json;
 use simulation::{
-    analysis::{
-        AnalysisFailure, AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, comparison::compare_sites,
-        simulate_with_policy,
-    },
-    experiments::sweep::{DataArg, Sweep, Trial, trial_folder},
+    analysis::{AnalysisOptions, SimulatedAnalysis, SimulatedPolicy, comparison::compare_sites, simulate},
+    experiments::sweep::{Sweep, Trial, trial_folder},
 };
 use std::{fs, io::ErrorKind, path::Path, time::Instant};
 use summary::{DataFacts, Outcome, Participation, Reader, ResultSummary, RunFacts, summarise};
@@ -63,14 +60,9 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
     let source = source(args, &spec.data.name)?;
     let options = AnalysisOptions { sites: *clients, reproducible_noise: args.reproducible_noise };
     let started = Instant::now();
-    let failed = |failure| match failure {
-        AnalysisFailure::Spec(error) => invalid(&args.file, &error),
-        AnalysisFailure::Data(_) => CommandError::new(FailureCode::Data, failure),
-        AnalysisFailure::Failed(_) => CommandError::new(FailureCode::Failed, failure),
-    };
-    let policy = policy(args)?;
-    let SimulatedAnalysis { report, rounds, epsilon } =
-        simulate_with_policy(spec, &source, options, policy).map_err(failed)?;
+    let failed = |failure| command_error(&args.file, failure);
+    let SimulatedAnalysis { report, rounds, epsilon, predictions } =
+        simulate(spec, &source, options, &policy(args)).map_err(failed)?;
     let seconds = started.elapsed().as_secs_f64();
     trial.cohort_warnings(report.sites.len()).for_each(output::note);
     if folder.join(super::html_report::FILE).exists() {
@@ -95,7 +87,8 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
     let holds_out = args.compare || validates || summary::has_held_out_rows(&report);
     let shared_people = holds_out.then(|| data::table::split_people_warning(&source)).flatten();
     let shared_people = shared_people.or_else(|| data::table::unclustered_people_warning(&source, spec));
-    shared_people.iter().for_each(output::note);
+    let notes: Vec<Note> = shared_people.into_iter().chain(predictions).collect();
+    notes.iter().for_each(output::note);
     let facts = RunFacts {
         reader: Reader::Operator,
         participation,
@@ -105,13 +98,13 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
             has_people: source.person_column().is_some(),
             devices: Vec::new(),
         },
-        notes: Vec::from_iter(shared_people),
+        notes,
         is_schema_negotiated: spec.asks_for_schema(),
         outcome: Outcome::Report(&report),
     };
     let summary = summarise(spec, facts);
     let comparison =
-        args.compare.then(|| compare_sites(spec, &source, options, policy)).transpose().map_err(failed)?;
+        args.compare.then(|| compare_sites(spec, &source, options)).transpose().map_err(failed)?;
     let other =
         comparison.as_ref().and_then(|own| OtherModel::network(args, spec, *clients, &report, folder, own));
     let mut comparison = comparison.map(|comparison| comparison.sites);
@@ -153,31 +146,17 @@ fn run_trial(args: &SimulateArgs, trial: &Trial, folder: &Path) -> Result<Result
     Ok(summary)
 }
 
-fn policy(args: &SimulateArgs) -> Result<SimulatedPolicy, CommandError> {
-    let keys = args.policy.iter().map(|setting| {
+fn policy(args: &SimulateArgs) -> SimulatedPolicy {
+    let keys = args.policy.iter().filter(|setting| *setting != "consortium").map(|setting| {
         let (key, value) = setting.split_once('=').unwrap_or((setting, ""));
-        (key, serde_json::from_str(value).unwrap_or_else(|_| json!(value)))
+        (key.to_owned(), serde_json::from_str(value).unwrap_or_else(|_| json!(value)))
     });
-    serde_json::from_value(keys.collect()).map_err(|error| {
-        CommandError::usage(format!("--policy: {}", spec::nearest::explain(&error.to_string())))
-    })
-}
-
-/// Returns the path that `--data` gives for the data set `name`.
-pub(super) fn data_path<'a>(args: &'a SimulateArgs, name: &str) -> Result<&'a Path, CommandError> {
-    let find = |name: Option<&str>| args.data.iter().find(|data| data.name() == name).map(DataArg::path);
-    find(Some(name)).or_else(|| find(None)).ok_or_else(|| {
-        CommandError::usage(format!(
-            "the analysis needs the data set `{name}`: give --data with a table, or a folder with one table per site"
-        ))
-    })
+    if args.policy.is_empty() { SimulatedPolicy::Predicted } else { SimulatedPolicy::Applied(keys.collect()) }
 }
 
 /// Finds the tables that `--data` gives for the data set `name`.
 pub(super) fn source(args: &SimulateArgs, name: &str) -> Result<DataSource, CommandError> {
-    let (_, source) = data::detect(data_path(args, name)?)
-        .map_err(|error| CommandError::new(FailureCode::NotFound, error))?;
-    Ok(source.with_keys(&args.reading.keys()?))
+    find_source(&args.data, &args.reading, name)
 }
 
 /// Writes the files that the report has, and removes the others, which an earlier analysis may have left. Each named

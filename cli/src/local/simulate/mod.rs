@@ -84,7 +84,7 @@ pub(crate) struct SimulateArgs {
     data: Vec<DataArg>,
     #[command(flatten)]
     reading: ReadOptionArgs,
-    /// Sets a size limit at every site of an analysis: counts=pooled or rows_per_parameter=N; can be repeated
+    /// Applies the preset `consortium` at every site of an analysis, as it is or with a key such as counts=site; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     policy: Vec<String>,
     /// Folder with a custom model's code, as for `run submit`; each file or folder in --data is then a site

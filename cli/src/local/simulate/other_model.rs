@@ -63,7 +63,7 @@ fn other_run(
     let mut flags: Vec<String> = options.map(|option| format!("--read={option}")).collect();
     flags.extend(args.reading.keys()?.label.is_none().then(|| format!("--target={target}")));
     flags.extend([format!("--model={model}"), "--".to_owned()]);
-    let path = analysis::data_path(args, &spec.data.name)?;
+    let path = crate::inputs::analysed_tables::find_path(&args.data, &spec.data.name)?;
     let mut other = generated_run(flags.into_iter().map(OsString::from).chain([path.into()]).collect())?;
     other.data.name.clone_from(&spec.data.name);
     let other = RunSpec { seed: spec.seed, secure: None, cohort: CohortSpec::default(), ..other };

@@ -93,7 +93,7 @@ impl CheckedRun {
     /// Makes the checks that need `--data`, and takes the number of simulated clients from it.
     fn apply_data(&mut self, datasets: &mut DatasetCache) -> Result<(), CommandError> {
         let spec = &self.spec;
-        if datasets.path(&spec.data.name)?.is_none() {
+        if spec.pipeline().is_analysis() || datasets.path(&spec.data.name)?.is_none() {
             return Ok(());
         }
         let train = datasets.load(spec)?.train;
@@ -140,12 +140,22 @@ pub(super) async fn main(args: &CheckArgs) -> Result<(), CommandError> {
             run.apply_data(&mut datasets)?;
             check(args, &text, &run, layout.as_ref(), caveats)
         });
-        let report = report.map_err(|error| match &run.trial {
+        let mut report = report.map_err(|error| match &run.trial {
             Some(trial) => {
                 CommandError::new(error.code, format!("{}: trial {trial}: {error}", args.file.display()))
             }
             None => locate(&args.file, error),
         })?;
+        if let Some(source) = args.model.analysed_tables(&run.spec)? {
+            let notes = simulation::analysis::predict_disclosure_rules(&run.spec, &source)
+                .map_err(|failure| crate::inputs::analysed_tables::command_error(&args.file, failure))?;
+            let warning = |note: &causes::Note| Warning {
+                key: note.is_warning().then(|| "analysis".to_owned()),
+                line: None,
+                message: note.text().to_owned(),
+            };
+            report.warnings.extend(notes.iter().map(warning));
+        }
         has_warnings |= report.warnings.iter().any(|warning| warning.key.is_some());
         let sites = ask_sites(args, run.target, code.as_ref()).await?;
         if args.json {

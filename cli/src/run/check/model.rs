@@ -18,7 +18,7 @@ const DIGITS: u32 = 10;
 /// Flags that supply the model's size if the run file does not determine it.
 #[derive(Debug, clap::Args)]
 pub(super) struct ModelArgs {
-    /// Data file or folder that gives a built-in model its input shape, or NAME=PATH for each data set of a sweep
+    /// Data file or folder that gives a built-in model its input shape, or on which an analysis is checked against the disclosure rules; NAME=PATH for each data set of a sweep
     #[arg(long, value_name = "PATH")]
     data: Vec<DataArg>,
     #[command(flatten)]
@@ -52,6 +52,14 @@ impl ModelArgs {
         Ok(DatasetCache::new(&self.data, DIGITS, self.reading.keys()?, output::note))
     }
 
+    /// Returns the sites' tables for an analysis, if `--data` gives them.
+    pub(super) fn analysed_tables(&self, spec: &RunSpec) -> Result<Option<data::DataSource>, CommandError> {
+        let is_needed = spec.pipeline().is_analysis() && !self.data.is_empty();
+        is_needed
+            .then(|| crate::inputs::analysed_tables::find_source(&self.data, &self.reading, &spec.data.name))
+            .transpose()
+    }
+
     /// Returns the model's tensors if they can be known. Completes `spec` from `--weights`, as a submission does.
     pub(super) fn layout(
         &self,
@@ -60,9 +68,9 @@ impl ModelArgs {
         caveats: &mut Caveats,
     ) -> Result<Option<ModelLayout>, CommandError> {
         if spec.pipeline().is_analysis() {
-            if !self.data.is_empty() || self.weights.is_some() || self.parameters.is_some() {
+            if self.weights.is_some() || self.parameters.is_some() {
                 return Err(CommandError::usage(
-                    "an analysis has no model, and [data.schema] determines its traffic; leave out --data, --weights and --parameters",
+                    "an analysis has no model, and [data.schema] determines its traffic; leave out --weights and --parameters",
                 ));
             }
             return Ok(None);
