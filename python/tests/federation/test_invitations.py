@@ -180,16 +180,14 @@ def test_an_owner_learns_before_approving_that_the_site_would_decline(federation
     first = federation.submit(REGRESSION.format(name="all-rows", shares="false", columns=["a"]))
     federation.approve(first)
     federation.notice("operator", first, "finished")
-    run = federation.submit(REGRESSION.format(name="gaps", shares="false", columns=["a", "c"]))
+    # With `site`, the other sites' rows cannot cover a difference, so the owner can know the outcome.
+    gaps = REGRESSION.format(name="gaps", shares="false", columns=["a", "c"])
+    run = federation.submit(gaps.replace('name = "ward"', """name = "ward", where = ["site <> 'none'", "c > -99"]"""))
     assert federation.request("north", run)["would_decline"] == []
     (reason,) = federation.request("south", run)["would_decline"]
     federation.approve(run)
     federation.notice("operator", run, "failed")
-    (failure,) = [
-        entry for entry in federation.query("south", "worker", "history", "--run", run) if entry["local_cause"]
-    ]
-    assert failure["local_cause"] == reason
-    assert reason not in json.dumps(federation.query("analyst", "run", "show", run))
+    assert reason in federation.query("analyst", "run", "show", run)[0]["reason"]
 
 
 def test_a_refusal_carries_its_reason(federation):

@@ -85,7 +85,8 @@ def test_a_centre_of_three_takes_part_behind_a_relay_as_in_the_simulator(process
     pooled = pd.concat(patients(rows) for rows, _ in policies.values())
     expected = np.polyfit(pooled.age, pooled.crp, 1)[::-1]
     assert [row["estimate"] for row in real["coefficients"]] == pytest.approx(expected)
-    statistics, counts, sums, *_ = owner(processes, "history", "c")
+    statistics, counts, agreement, sums, *_ = owner(processes, "history", "c")
+    assert agreement["people"] == {} and "accepts the run" in agreement["notes"][0]
     assert statistics["people"] == {} and "only counts" in counts["notes"][0] and sums["people"]["usable rows"] == 3
     assert "may reveal" not in log(processes, "a")
 
@@ -114,11 +115,11 @@ def test_the_simulator_names_every_small_site_and_applies_the_owners_ratio(proce
         flags = [f"--policy={key}" for key in policy]
         return simulate(processes, run(masks, {"analysis": LINEAR}), "--data=all", *flags).error
 
-    assert "sites `a`, `b` cannot" in error() and "policy.counts" in error()
-    assert error("rows_per_parameter=2.5") is None
+    assert "sites `a`, `b` cannot" in error("counts=site") and "policy.counts" in error("counts=site")
+    assert error() is error("counts=site", "rows_per_parameter=2.5") is None
     assert error("counts=pooled", "rows_per_parameter=25") is None
     assert "the sites together have fewer" in error("counts=pooled", "rows_per_parameter=25.5")
-    assert "add [secure]" in error("counts=pooled", masks={})
+    assert "add [secure]" in error("consortium", masks={})
     assert "at least 1" in error("rows_per_parameter=0") and "unknown field" in error("count=pooled")
 
 

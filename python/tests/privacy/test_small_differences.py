@@ -1,4 +1,4 @@
-"""Risks between runs that a site accepts, and reports only to its owner."""
+"""Levels, counts and centres in which two results differ by a few people, at sites that count only their own."""
 
 import json
 
@@ -6,8 +6,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from harness.processes import wait_until
 from harness.settings import merged
+from harness.studies import exported
 from harness.targets import Coordinator
 
 MODEL = {"kind": "glm", "family": "linear", "outcome": "crp", "columns": ["ward", "age"]}
@@ -65,24 +65,28 @@ def warnings(coordinator, file, site="a"):
     return found
 
 
-@pytest.mark.parametrize(("analysis", "column"), [(MODEL, "ward"), (SUMMARY, "dose")])
-def test_a_level_or_a_missing_count_that_differs_by_a_few_rows(processes, analysis, column):
+def hides(coordinator, file):
+    """Completes a run, and returns whether its report hides a small difference."""
+    report = exported(coordinator.run(file))
+    has_note = any("differ from those of another analysis" in note for note in report["notes"])
+    if "coefficients" in report["tables"]:
+        ward = next(row for row in report["tables"]["coefficients"] if row["term"] == "ward = west")
+        assert isinstance(ward["estimate"], float) == ("covariance" in report["tables"]) != has_note
+    else:
+        assert isinstance(report["tables"]["summary"][0]["missing"], int) != has_note
+    return has_note
+
+
+@pytest.mark.parametrize("analysis", [MODEL, SUMMARY])
+def test_a_level_or_a_missing_count_that_differs_by_a_few_rows_is_hidden(processes, analysis):
     coordinator = start(processes, "abc")
-    for without in ["none", "five", None]:
-        assert not warnings(coordinator, run(analysis, without, "abc"))
-    [warning] = warnings(coordinator, run(analysis, "two", "abc"))
-    assert "the earlier run `r-3` differ by fewer than 5 of this site's rows" in warning
-    assert f"a count of `{column}`." in warning and "which this site cannot see" in warning
-    assert "policy.runs" in warning and warning in processes.run("starling", "worker", "history", "--config=a.toml")
-    assert " WARN " not in processes.log("b")
-    assert not warnings(coordinator, run(analysis, "two", "abc"))
+    found = [hides(coordinator, run(analysis, without, "abc")) for without in ["five", None, "two", "two", None]]
+    assert found == [False, False, True, True, False]
 
 
-def test_pooled_counts_do_not_cover_levels(processes):
+def test_pooled_counts_cover_levels(processes):
     coordinator = start(processes, "abc", counts="pooled-across-runs")
-    assert not warnings(coordinator, run(MODEL, sites="abc"))
-    [warning] = warnings(coordinator, run(MODEL, "two", "abc"))
-    assert "of this site's rows" in warning and "which this site cannot see" in warning
+    assert not any(hides(coordinator, run(MODEL, without, "abc")) for without in [None, "two"])
 
 
 def test_levels_count_people_and_survive_a_restart(processes):
@@ -90,39 +94,32 @@ def test_levels_count_people_and_survive_a_restart(processes):
         return pd.concat([rows.assign(id=rows.index, visit=visit) for visit in range(4)])
 
     coordinator = start(processes, change=with_visits, table={"person": "id"})
-    assert not warnings(coordinator, run(MODEL))
+    assert not hides(coordinator, run(MODEL))
     processes.restart("a")
     # Everyone loses a visit, and only the patients of one batch lose all.
-    assert not warnings(coordinator, run(MODEL, where=["visit > 0", "batch != 'two'"]))
-    [warning] = warnings(coordinator, run(MODEL, "two"))
-    assert "`r-1` differ by fewer than 5 of this site's people" in warning and "other sites" not in warning
+    assert not hides(coordinator, run(MODEL, where=["visit > 0", "batch != 'two'"]))
+    assert hides(coordinator, run(MODEL, "two"))
 
 
 def test_a_table_that_has_grown_by_a_few_rows_in_one_level(processes):
     rows = patients("a")
     coordinator = start(processes, change=lambda *_: rows[:100])
-    for size, expected in [(100, 0), (120, 0), (140, 0), (160, 1)]:
+    for size, expected in [(100, False), (120, False), (140, False), (160, True)]:
         rows[:size].to_csv(processes.folder / "a.csv", index=False)
-        found = warnings(coordinator, run(MODEL))
-        assert len(found) == expected
-    assert "`r-3`" in found[0] and "the table has changed" in found[0]
+        assert hides(coordinator, run(MODEL)) == expected
 
 
-def test_the_owner_sees_a_warning_before_approving(processes):
-    coordinator = start(processes, runs="approved")
-    for without in [None, "two"]:
-        name = coordinator.submit(run(MODEL, without))
-        wait_until(lambda: processes.query("worker", "pending", "--config=a.toml"), "the request")
-        [request] = processes.query("worker", "pending", "--config=a.toml")
-        assert any("a count of `ward`" in line for line in request["sends"]) == bool(without)
-        processes.run("starling", "worker", "approve", request["id"], "--config=a.toml")
-        processes.wait_for_state(name, "finished")
-    assert processes.log("a").count("a count of `ward`") == 1
-
-
-def test_an_owner_who_turns_off_comparisons_gets_no_warning(processes):
+def test_an_owner_can_turn_off_comparisons(processes):
     coordinator = start(processes, compare_analyses=False)
-    assert not any(warnings(coordinator, run(MODEL, without)) for without in [None, "two"])
+    assert not any(hides(coordinator, run(MODEL, without)) for without in [None, "two"])
+
+
+def test_sites_that_do_not_pool_their_differences_hide_all_levels_after_a_run_of_other_sites(processes):
+    coordinator = start(processes, "abcd")
+    assert not hides(coordinator, run(MODEL, sites="abcd"))
+    fewer = merged(run(MODEL, sites="bcd"), {"cohort.workers": list("bcd")})
+    assert hides(coordinator, fewer)
+    assert "An earlier run had other sites" in str(exported(coordinator.run(fewer))["notes"])
 
 
 def assert_warned_of_the_upgrade(coordinator):
@@ -149,12 +146,13 @@ def test_curves_with_and_without_a_small_group(processes):
 
     coordinator = start(processes, "abc", with_arms)
     curve = {"kind": "kaplan-meier", "time": "days", "event": "died"}
-    for by in [{}, {"by": "ward"}]:
-        assert not warnings(coordinator, run({**curve, **by}, sites="abc"))
+    whole = exported(coordinator.run(run(curve, sites="abc")))
     variables = {"arm": {"values": ["usual", "rare"]}}
-    [warning] = warnings(coordinator, run({**curve, "by": "arm"}, sites="abc", variables=variables))
-    assert '`r-2` have survival curves with and without `by = "arm"`' in warning
-    assert " WARN " not in processes.log("b")
+    grouped = exported(coordinator.run(run({**curve, "by": "arm"}, sites="abc", variables=variables)))
+    assert "are counted in `arm = usual`" in str(grouped["notes"])
+    assert [row["survival"] for row in grouped["tables"]["curves"]] == [
+        row["survival"] for row in whole["tables"]["curves"]
+    ]
 
 
 @pytest.mark.parametrize("is_pooled_first", [False, True])
@@ -168,8 +166,9 @@ def test_a_pooled_fit_and_a_centre_that_withholds_its_sums(processes, is_pooled_
     meta = run({"model": model, "meta": {"kind": "meta-analysis", "model": "model", "by": "centre"}}, sites="abc")
     if is_pooled_first:
         assert not warnings(coordinator, run(model, sites="abc"))
-        [warning] = warnings(coordinator, meta)
-        assert "withholds the sums of a small centre" in warning and "`r-1`" in warning
+        tables = exported(coordinator.run(meta))["tables"]
+        assert len(tables["meta.excluded_sites"]) == 2
+        assert len({row["site"] for row in tables["meta.site_estimates"]}) == 2
     else:
         assert not warnings(coordinator, meta)
         assert "withheld terms from the meta-analysis of `r-1`" in coordinator.run(run(model, sites="abc")).error
