@@ -116,6 +116,8 @@ def test_a_masked_network_is_shown_as_of_its_best_round(hospitals: Consortium, p
             assert {int(row["round"]) % 10 for row in table(page, name)} == {9}
         if kind == "analyst":
             page.get_by_role("link", name="Include rounds without an evaluation").click()
+            page.wait_for_url(re.compile("rounds=all"))
+            expect(page.locator("#rounds")).to_be_visible()
             assert len({int(row["round"]) % 10 for row in table(page, "rounds")}) == 10
 
     assert [file.stem for file in (hospitals.folder / "village/results" / run / "evaluations").iterdir()] == [

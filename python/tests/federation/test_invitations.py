@@ -26,6 +26,12 @@ analysis = {{ kind = "glm", family = "logistic", outcome = "ill", columns = {col
 cohort = {{ min_workers = 3 }}
 secure = {{}}
 """
+BY_SITE = """name = "gaps"
+data = { name = "ward", where = ["c > -99"] }
+analysis = { kind = "describe", by = "site", columns = ["a"], quantiles = [], bins = 0 }
+cohort = { min_workers = 3 }
+secure = {}
+"""
 
 
 class InvitedFederation:
@@ -181,8 +187,7 @@ def test_an_owner_learns_before_approving_that_the_site_would_decline(federation
     federation.approve(first)
     federation.notice("operator", first, "finished")
     # With `site`, the other sites' rows cannot cover a difference, so the owner can know the outcome.
-    gaps = REGRESSION.format(name="gaps", shares="false", columns=["a", "c"])
-    run = federation.submit(gaps.replace('name = "ward"', """name = "ward", where = ["site <> 'none'", "c > -99"]"""))
+    run = federation.submit(BY_SITE)
     assert federation.request("north", run)["would_decline"] == []
     (reason,) = federation.request("south", run)["would_decline"]
     federation.approve(run)

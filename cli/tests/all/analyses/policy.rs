@@ -71,7 +71,7 @@ fn private_analyses_are_noised_and_charged_until_the_budget_is_spent() {
         let notes = report["notes"].to_string();
         assert!(notes.contains("ε = 1.26") && notes.contains("δ = 1e-5"), "{notes}");
     }
-    assert_fails(&fleet, &format!("{TREES}{}", private(1)), "budget");
+    assert_fails(&fleet, &format!("{TREES}{}", private(2)), "budget");
 
     let releases = |ledger: &str| ledger.lines().filter(|line| line.contains("\"released\"")).count();
     assert_eq!(releases(&fs::read_to_string(fleet.path("worker-1/ledger/ward.jsonl")).unwrap()), 2 + 7);
