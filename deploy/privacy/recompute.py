@@ -3,7 +3,7 @@
 
     python3 deploy/privacy/recompute.py LEDGER.jsonl --delta 1e-5
 
-Supports Gaussian noise without sampling, and noise that is correlated across rounds (DP-FTRL). The sensitivity of a
+Supports Gaussian noise without sampling, whose thresholds use up a part of δ, and noise that is correlated across rounds (DP-FTRL). The sensitivity of a
 matrix factorisation is found by brute force: every allowed participation pattern is tried on the full matrix C. For
 trees, the script counts the nodes that each round affects. It then applies the closed form of Gaussian differential
 privacy (Balle and Wang 2018; Dong, Roth and Su 2022). It needs only the standard library.
@@ -67,7 +67,7 @@ def tree(strategy):
 
 
 def sensitivity(mechanism):
-    if mechanism["kind"] == "gaussian":
+    if mechanism["kind"] in ("gaussian", "gaussian_threshold"):
         return 1.0
     if mechanism["kind"] == "correlated":
         strategy = mechanism["strategy"]
@@ -98,23 +98,27 @@ def main():
     parser.add_argument("ledger")
     parser.add_argument("--delta", type=float, default=1e-5)
     args = parser.parse_args()
-    square, adjacency = 0.0, None
+    square, thresholds, adjacency = 0.0, 0.0, None
     with open(args.ledger, encoding="utf-8") as lines:
         for line in lines:
             entry = json.loads(line)
             if entry["entry"] == "opened":
                 adjacency = entry["adjacency"]
             elif entry["entry"] == "reset":
-                square = 0.0
+                square = thresholds = 0.0
             else:
                 event = entry["event"]
                 if event["sampling"]["kind"] != "everyone":
                     sys.exit("a sampled event: this script knows events on everyone only")
                 z = event["mechanism"]["noise_multiplier"]
                 square += event["count"] * (sensitivity(event["mechanism"]) / z) ** 2
+                thresholds += event["count"] * event["mechanism"].get("delta", 0.0)
+    if thresholds >= args.delta:
+        sys.exit(f"thresholds have used a δ of {thresholds}; pass a larger --delta")
     moves = 2.0 if adjacency == "replace_one" else 1.0
     mu = moves * math.sqrt(square)
-    print(json.dumps({"mu": mu, "delta": args.delta, "epsilon": epsilon_of(mu, args.delta)}))
+    epsilon = epsilon_of(mu, args.delta - thresholds)
+    print(json.dumps({"mu": mu, "delta": args.delta, "threshold_delta": thresholds, "epsilon": epsilon}))
 
 
 if __name__ == "__main__":

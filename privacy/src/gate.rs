@@ -82,7 +82,10 @@ impl BudgetGate {
             CompositionRule::Filter { measure } => {
                 let epsilon = PrivacyFilter::new(self.budget, measure)
                     .ok()
-                    .and_then(|filter| Some(filter.epsilon(filter.cost(ledger).ok()?, delta)));
+                    .filter(|_| ledger.threshold_delta() < delta)
+                    .and_then(|filter| {
+                        Some(filter.epsilon(filter.cost(ledger).ok()?, delta - ledger.threshold_delta()))
+                    });
                 EpsilonReport { epsilon: epsilon.unwrap_or(f64::INFINITY), accountant: Accountant::Rdp }
             }
         }

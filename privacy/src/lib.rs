@@ -44,6 +44,7 @@ pub mod spec;
 pub mod strategy;
 pub mod survey;
 pub mod trade_off;
+pub mod value_survey;
 
 pub use accountants::{
     gaussian::Mu,

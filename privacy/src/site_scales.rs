@@ -2,19 +2,18 @@
 //!
 //! A site that adds the whole noise needs no other site's sums to move its windows, so the survey takes one exchange.
 //!
-//! **Sensitivity.** In each of the survey's rounds, a person adds the mean of their rows' vectors, whose L2 norm is at most
-//! 1. Each round has √rounds times the noise of one Gaussian release, so all rounds together cost that one release.
+//! **Sensitivity.** In each of the survey's rounds, a person adds the mean of their rows' vectors, whose L2 norm is at
+//! most 1. The counts of missed rows are one more such round. Each round has √rounds times the noise of one Gaussian
+//! release, so all rounds together cost that one release.
 
 use crate::{
     NoisePlan, ParameterError,
     sampler::NoiseKey,
     spec::EvaluationNoise,
     survey::{ROUNDS, Scale, Survey, Variable, words, write_row},
+    value_survey::{MissedCounts, UNIT},
 };
 use serde::{Deserialize, Serialize};
-
-/// The integer that stands for a norm of 1.
-const UNIT: f64 = 65536.0;
 
 /// A count is reported as too low or too high only by this many standard deviations of its noise.
 const CLEAR: f64 = 4.0;
@@ -30,11 +29,14 @@ pub struct SiteScales {
     lacking: Vec<usize>,
     /// Whether most people have no usable row. DP-SGD treats their number as public.
     is_unusable: bool,
+    /// The rows outside the declarations. A survey that an earlier release has stored lacks them.
+    missed: Option<MissedCounts>,
 }
 
 impl SiteScales {
     /// Surveys the variables. `rows` has one value of each in every row, and NaN is a missing value.
-    /// `people` lists the rows of each person. `key` must not be used for anything else.
+    /// `people` lists the rows of each person. `count_missed` returns [`crate::value_survey::count_missed`] for a unit.
+    /// `key` must not be used for anything else.
     ///
     /// # Errors
     /// Fails if the plan has no share for the survey, or its noise exceeds the sampler's range.
@@ -42,10 +44,16 @@ impl SiteScales {
         variables: &[Variable],
         rows: &[f64],
         people: &[Vec<usize>],
+        count_missed: impl FnOnce(f64) -> Vec<i64>,
         plan: &NoisePlan,
         key: &NoiseKey,
     ) -> Result<Self, ParameterError> {
-        let noise = EvaluationNoise::new(plan, UNIT * f64::from(ROUNDS).sqrt())?;
+        let noise = EvaluationNoise::new(plan, UNIT * f64::from(ROUNDS + 1).sqrt())?;
+        let mut counts = count_missed(UNIT);
+        noise.add_to_release(&mut counts, key, ROUNDS.into());
+        let mut counts = counts.into_iter().map(|count| count as f64 / UNIT);
+        let clean = counts.next().unwrap_or_default();
+        let missed = MissedCounts { clean, by_column: counts.collect(), noise: noise.deviation() / UNIT };
         let mut survey = Survey::new(variables);
         let declared = survey.scales().to_vec();
         for round in 0..ROUNDS {
@@ -59,7 +67,10 @@ impl SiteScales {
             let Scale { centre, spread } = Some(survey.scales()[index]).filter(|found| *found != declared)?;
             // If most rows share one value, the spread rests on a tail, most of which the noise may hide.
             let is_point = survey.quantile(index, 0.84) - survey.quantile(index, 0.16) < 0.25 * spread;
-            Some(Scale { centre, spread: if is_point { spread.max((high - low) / 30.0) } else { spread } })
+            Some(Scale {
+                centre,
+                spread: if is_point { ((high - low) / 30.0).clamp(spread, 1.5 * spread) } else { spread },
+            })
         };
         let margin = CLEAR * survey.rows_noise();
         let is_lacking = |index: &usize| survey.missing(*index) > (0.9 * survey.rows()).max(2.0 * margin);
@@ -68,7 +79,14 @@ impl SiteScales {
             scales: declared.into_iter().enumerate().map(scale).collect(),
             lacking: (0..variables.len()).filter(is_lacking).collect(),
             is_unusable: survey.rows() + margin < 0.5 * people.len() as f64,
+            missed: Some(missed),
         })
+    }
+
+    /// Returns the noised counts of the rows outside the declarations.
+    #[must_use]
+    pub fn missed(&self) -> Option<&MissedCounts> {
+        self.missed.as_ref()
     }
 
     /// Returns the indices of the variables that are missing in nearly all rows.
@@ -88,6 +106,7 @@ impl SiteScales {
     pub fn is_valid(&self, variables: usize) -> bool {
         self.scales.len() == variables
             && self.lacking.iter().all(|index| *index < variables)
+            && self.missed.as_ref().is_none_or(|missed| missed.by_column.len() >= variables)
             && (1.0..1e13).contains(&self.rows)
             && self.scales.iter().flatten().all(|scale| scale.centre.is_finite() && scale.spread >= 0.0)
     }
@@ -148,6 +167,7 @@ mod tests {
             scales: vec![centre.map(|centre| Scale { centre, spread: 3.0 })],
             lacking: Vec::new(),
             is_unusable: false,
+            missed: None,
         };
         let pooled = pool(&[site(Some(6.0)), site(Some(14.0)), site(None)], 0, [0.0, 64.0]);
         assert_eq!(pooled, Some(Scale { centre: 10.0, spread: 5.0 }));

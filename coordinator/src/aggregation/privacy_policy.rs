@@ -8,6 +8,10 @@ use crate::{
 };
 use algorithms::RoundMetadata;
 use proto::event::{RoundMetrics, RunEvent};
+use spec::{
+    SpecError,
+    plan::{RunPlan, Target},
+};
 use std::sync::Arc;
 
 /// Applies a run's privacy guarantee, if it has one.
@@ -18,6 +22,12 @@ impl PrivacyPolicy {
     /// Creates the policy for this mechanism. `None` means that the run is not private.
     pub(crate) fn new(aggregator: Option<Arc<PrivateAggregator>>) -> Self {
         Self(aggregator)
+    }
+
+    /// Creates the policy for a run with the model that it has now.
+    pub(crate) fn for_record(record: &RunRecord) -> Result<Self, SpecError> {
+        let plan = RunPlan::from_validated(record.spec.clone(), Target::Coordinator)?;
+        Ok(Self(PrivateAggregator::from_plan(&plan, record.length as usize)?.map(Arc::new)))
     }
 
     /// Returns the privacy mechanism of a private run.

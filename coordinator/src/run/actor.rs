@@ -509,7 +509,12 @@ impl RunActor {
 
     /// Replaces the record and rebuilds the machine from it. The caller must persist the record.
     pub(super) fn reload(&mut self, record: RunRecord) -> Result<(), SpecError> {
-        self.shared = Arc::new(SharedRun::new(&record, self.shared.privacy.clone(), &self.parts.config)?);
+        let mut privacy = self.shared.privacy.clone();
+        if spec::surveyed_values::is_needed(&record.spec) {
+            // The survey has changed the model's length.
+            privacy = crate::aggregation::privacy_policy::PrivacyPolicy::for_record(&record)?;
+        }
+        self.shared = Arc::new(SharedRun::new(&record, privacy, &self.parts.config)?);
         self.machine = new_machine(&record, &self.shared)?;
         self.timers.clear();
         // All workers must send their keys again.

@@ -302,7 +302,7 @@ fn prepare_analysis(
         .transpose()?;
     let number = service.parts.store.next_number().map_err(store_failed)?;
     let mut record = RunRecord { privacy, ..RunRecord::accepted(number, spec) };
-    if record.spec.data.schema.is_some() {
+    if survey::final_schema(&record.spec).is_some() {
         begin_analysis(service.parts.store.blobs(), &mut record, &[]).map_err(cannot_begin)?;
     }
     Ok((record, aggregator.map(Arc::new)))

@@ -56,7 +56,8 @@ pub use people::{bound_contributions, group_by_person, several_clients_warning};
 pub use random::{Rng, epoch_order, stream};
 pub use source::{DataSource, FolderKey, TextKey, TrainTestSplit};
 pub use table::{
-    AnalysisTables, CohortRows, SelectedData, TableColumns, header_problems, uses_built_in_site, with_cohort,
+    AnalysisTables, CohortRows, SelectedData, SurveyCells, TableColumns, header_problems, uses_built_in_site,
+    with_cohort,
 };
 pub use table::{
     ColumnType, DateOrder, InferenceTable, ParsedTable, PredictionCell, PredictionTarget, RawTable,

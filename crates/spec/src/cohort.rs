@@ -67,7 +67,7 @@ impl Cohort {
             return cohort;
         }
         let declared = DeclaredVariables::from_spec(spec);
-        let categories = declared.iter().filter(|(_, variable)| !variable.values().is_empty());
+        let categories = declared.iter().filter(|(_, variable)| variable.is_listed());
         cohort.values =
             categories.map(|(name, variable)| (normalise_name(name), variable.values().to_vec())).collect();
         let clamped = cohort.derived.keys().filter(|_| spec.privacy.is_some());
@@ -354,7 +354,7 @@ fn check_types(parsed: &ParsedCohort, declared: &DeclaredVariables) -> Result<()
 pub(crate) fn check_constants(spec: &RunSpec) -> Result<(), SpecError> {
     let parsed = Cohort::for_run(spec).parse()?;
     for (name, variable) in
-        DeclaredVariables::from_spec(spec).iter().filter(|(_, variable)| !variable.values().is_empty())
+        DeclaredVariables::from_spec(spec).iter().filter(|(_, variable)| variable.is_listed())
     {
         let unknown = parsed.unknown_constants(name, variable.values(), true);
         require(unknown.is_empty(), &format!("data.variables.{name}"), || {

@@ -5,10 +5,11 @@
 use crate::{
     ModelSpec, RunMode, RunSpec, SpecError, held_out,
     plan::{Noise, RunPlan, Target},
-    schema::DeclaredVariables,
+    schema::{DeclaredVariables, SchemaContent},
     timeouts,
 };
 use algorithms::evaluation::{BestMetric, LOSS};
+use privacy::spec::NoiseLevel;
 use serde_json::{Map, Value, json};
 
 /// The value of `evaluation.best` that makes the last round the result.
@@ -16,6 +17,12 @@ const NO_BEST: &str = "none";
 /// The local steps of a run that states no length. With one epoch each, a site with k times the rows would take k times the
 /// steps and also have k times the weight, so the model would fit that site alone.
 const EQUAL_STEPS: u32 = 10;
+
+/// The server's rate of FedYogi for a table. The paper's 0.01 suits deep networks and thousands of rounds: no weight moves
+/// by more than about the rate in a round.
+const YOGI_RATE: f64 = 0.1;
+/// The largest ε of a run of DP-SGD that is evaluated by default. A site's default policy accepts that evaluation's noise.
+const EVALUATED_EPSILON: f64 = 10.0;
 
 /// Validates a parsed run file, and adds the defaults that depend on which keys it writes.
 pub(crate) fn complete(mut spec: RunSpec, file: &toml::Table) -> Result<RunSpec, SpecError> {
@@ -28,10 +35,15 @@ pub(crate) fn complete(mut spec: RunSpec, file: &toml::Table) -> Result<RunSpec,
     if has_equal_steps_by_default(&spec) && !is_written("local", "epochs") {
         spec.local.steps.get_or_insert(EQUAL_STEPS);
     }
+    if has_yogi_rate_by_default(&spec) {
+        spec.algorithm.params.entry("server_lr").or_insert(json!(YOGI_RATE));
+    }
     if pipeline.is_peer_sum() && spec.evaluation.federated {
         spec.evaluation.share_scores.get_or_insert(true);
     }
-    let evaluated = with_evaluation(&spec, |key| is_written("evaluation", key)).and_then(|evaluated| {
+    let is_written = |key: &str| is_written("evaluation", key);
+    let evaluated = with_evaluation(&spec, is_written).or_else(|| with_noised_evaluation(&spec, is_written));
+    let evaluated = evaluated.and_then(|evaluated| {
         // Some ways of training cannot be evaluated at the sites.
         let evaluated = evaluated.completed().ok()?;
         RunPlan::compile(evaluated.clone(), Target::Simulator).is_ok().then_some(evaluated)
@@ -50,6 +62,31 @@ fn has_equal_steps_by_default(spec: &RunSpec) -> bool {
         && spec.privacy.is_none()
         && spec.data.partition.is_none()
         && !spec.evaluation.only
+}
+
+fn has_yogi_rate_by_default(spec: &RunSpec) -> bool {
+    spec.algorithm.kind == "fedyogi" && has_equal_steps_by_default(spec)
+}
+
+/// Adds one evaluation to DP-SGD on the sites' own tables. It shows the bias of a `clip_norm` that is too small.
+fn with_noised_evaluation(spec: &RunSpec, is_written: impl Fn(&str) -> bool) -> Option<RunSpec> {
+    let NoiseLevel::Epsilon(epsilon) = spec.privacy.as_ref()?.noise() else { return None };
+    let schema = spec.data.schema.as_ref();
+    let has_table =
+        schema.map_or(spec.data.variables.is_some(), |it| matches!(it.content(), SchemaContent::Table(_)));
+    let is_default = has_table
+        && epsilon <= EVALUATED_EPSILON
+        && spec.pipeline().noise() == Some(Noise::Records)
+        && matches!(spec.model, ModelSpec::Linear { .. } | ModelSpec::Mlp { .. })
+        && spec.mode == RunMode::Federated
+        && spec.data.partition.is_none()
+        && !["federated", "central", "every", "details", "best"].into_iter().any(is_written);
+    let mut spec = is_default.then(|| spec.clone())?;
+    // Without a survey, only the details show a bias.
+    let details = schema.is_some_and(|schema| schema.quantity().is_none());
+    (spec.evaluation.federated, spec.evaluation.every, spec.evaluation.details) =
+        (true, spec.rounds, details);
+    Some(spec)
 }
 
 /// Returns whether the run trains a built-in model on the sites' own data without noise.
@@ -140,7 +177,7 @@ fn lacks_survey(spec: &RunSpec) -> bool {
     set_survey(&mut surveyed, true);
     spec.pipeline().noise() == Some(Noise::Records)
         && !spec.evaluation.only
-        && !crate::survey::ranges(&surveyed).is_empty()
+        && crate::survey::is_pending(&surveyed)
 }
 
 fn set_survey(spec: &mut RunSpec, survey: bool) {
@@ -184,6 +221,9 @@ pub(crate) fn state_stored(stored: &RunSpec) -> RunSpec {
         spec.data.held_out = Some(held_out::rule_of_run(stored));
     }
     crate::weighting::state_stored_default(&mut spec);
+    if has_yogi_rate_by_default(&spec) {
+        spec.algorithm.params.entry("server_lr").or_insert(json!(0.01));
+    }
     if spec.analysis.is_some() {
         spec.cohort.require_all.get_or_insert(false);
     }
@@ -222,6 +262,8 @@ mod tests {
             ("data.partition.kind='iid'", [false; 3]),
             (&format!("{PEERS}evaluation.share_scores=false"), [false; 3]),
             (DP_SGD, [false; 3]),
+            (&format!("{RANGES}{DP_SGD}"), [true, false, false]),
+            (&format!("{RANGES}{DP_SGD}evaluation.federated=false"), [false; 3]),
         ] {
             let found = RunSpec::from_toml(&format!("{TRAINING}{keys}")).unwrap().evaluation;
             assert_eq!([found.federated, found.details, found.best.is_some()], expected, "{keys}");
@@ -250,6 +292,7 @@ mod tests {
         for (text, written) in [
             (TRAINING.to_owned(), r#""best":{"#),
             (TRAINING.to_owned(), r#""steps":10"#),
+            (format!("{TRAINING}algorithm.kind='fedyogi'"), r#""server_lr":0.1"#),
             (format!("{TRAINING}evaluation.federated=true"), r#""details":true"#),
             (format!("{TRAINING}{PEERS}algorithm.kind='sgp'"), r#""min_updates":3"#),
             (format!("{TRAINING}{RANGES}{DP_SGD}"), r#""survey":true"#),

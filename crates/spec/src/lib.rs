@@ -75,6 +75,7 @@ mod stored_form;
 mod stragglers;
 mod study;
 pub mod survey;
+pub mod surveyed_values;
 pub mod timeouts;
 mod topology;
 mod weighting;
@@ -313,7 +314,8 @@ pub struct EvaluationSpec {
     /// Evaluates on the coordinator's held-out set, if it has one for this dataset. Default: `true`.
     pub central: bool,
     /// Evaluates on the workers' held-out sets. Their sums are masked under `[secure]`, and noised under `dp_sgd`.
-    /// Default: true for a built-in model without `[privacy]`, `data.partition` and `central = true`, otherwise false.
+    /// Default: true for a built-in model without `[privacy]`, `data.partition` and `central = true`. With a coordinator, `dp_sgd`
+    /// on a table with an ε of up to 10 is evaluated once, after its last round. Otherwise false.
     pub federated: bool,
     /// Evaluates the model given by `run submit --from` or `--weights`, without training it. Requires `rounds = 1`,
     /// and `federated` at a coordinator. Peers evaluate the model of `peer propose --from`, or their `weights`. Default: `false`.

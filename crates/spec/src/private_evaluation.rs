@@ -14,6 +14,8 @@ pub(crate) const CLASSES: &str = "evaluation.classes";
 const DEFAULT_SHARE: f64 = 0.2;
 /// The share of a survey in a run without evaluations.
 const SURVEY_SHARE: f64 = 0.1;
+/// The same, if the survey also finds values.
+const VALUE_SURVEY_SHARE: f64 = 0.15;
 const BOUNDS_MAX: usize = 32;
 const CLASSES_MAX: usize = 20;
 
@@ -85,7 +87,7 @@ fn schema_classes(spec: &RunSpec) -> Option<usize> {
     spec.data.schema.as_ref().map(|schema| schema.classes().len())
 }
 
-/// Calibrates the noise of a run, including that of its evaluations. A survey of scales costs as much as one of them.
+/// Calibrates the noise of a run, including that of its evaluations. A survey of scales or of values costs as much as one.
 ///
 /// # Errors
 /// Fails if no noise meets the guarantee, or no theorem covers the settings.
@@ -96,11 +98,14 @@ pub fn noise_plan(
 ) -> Result<NoisePlan, SpecError> {
     let refusal = |error: privacy::PlanError| SpecError::new("privacy", error.to_string());
     let evaluation = PrivateEvaluation::from_spec(spec);
-    let (count, share) = evaluation.as_ref().map_or((0, SURVEY_SHARE), |it| (it.count.get(), it.share));
-    let Some(count) = NonZeroU64::new(count + u64::from(!crate::survey::ranges(spec).is_empty())) else {
+    let finds_values = crate::surveyed_values::is_needed(spec);
+    let surveys = u64::from(!crate::survey::ranges(spec).is_empty()) + u64::from(finds_values);
+    let alone = if finds_values { VALUE_SURVEY_SHARE * surveys as f64 } else { SURVEY_SHARE };
+    let (count, share) = evaluation.as_ref().map_or((0, alone), |it| (it.count.get(), it.share));
+    let Some(count) = NonZeroU64::new(count + surveys) else {
         return privacy.plan(dimensions).map_err(refusal);
     };
-    let plan = privacy.plan_with_evaluations(dimensions, count, share).map_err(refusal)?;
+    let plan = privacy.plan_with_evaluations(dimensions, count, share, finds_values).map_err(refusal)?;
     evaluation.map(|evaluation| evaluation.noise(&plan)).transpose()?;
     Ok(plan)
 }

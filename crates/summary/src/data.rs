@@ -62,8 +62,20 @@ pub(crate) fn add_notes(summary: &mut ResultSummary, reader: Reader<'_>, notes: 
         summary.notes.retain(|known| !known.cause.is(code));
         summary.note(code, note.text());
     }
-    let notes: Vec<(Code, Note)> =
-        notes.iter().filter_map(|note| Some((warning_code(note)?, readable(note)))).collect();
+    // A mean that is far from the schema's only repeats what the comparison of the sites says about that column.
+    let is_mean =
+        |note: &Note| note.is(Code::FarFromSchema) || note.argument("check") == [Code::FarFromSchema.name()];
+    let is_repeated = |note: &Note| {
+        let differs = |other: &Note| {
+            warning_code(other) == Some(Code::SiteDifference) && other.columns() == note.columns()
+        };
+        is_mean(note) && notes.iter().any(|other| !is_mean(other) && differs(other))
+    };
+    let notes: Vec<(Code, Note)> = notes
+        .iter()
+        .filter(|note| !is_repeated(note))
+        .filter_map(|note| Some((warning_code(note)?, readable(note))))
+        .collect();
     summary.warn_about_all(notes.iter().map(|(code, note)| (*code, note.text())));
 }
 

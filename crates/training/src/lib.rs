@@ -30,6 +30,7 @@ mod site_analysis;
 mod thread_limit;
 mod update_warnings;
 mod upload_privacy;
+pub mod value_survey;
 
 pub use algorithms::compress::packing_seed;
 pub use black_box::{QueryCapacity, evaluations_from};

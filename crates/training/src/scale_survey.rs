@@ -1,8 +1,10 @@
 //! A site's private survey of the scales of its table, before DP-SGD.
 
-use crate::{TrainError, upload_privacy::privacy_error};
+use crate::{TrainError, upload_privacy::privacy_error, value_survey::SurveyTable};
 use data::{BatchInputs, Dataset, decode_target, group_by_person};
-use privacy::{NoisePlan, sampler::NoiseKey, site_scales::SiteScales, survey::Variable};
+use privacy::{
+    NoisePlan, sampler::NoiseKey, site_scales::SiteScales, survey::Variable, value_survey::count_missed,
+};
 use spec::{
     RunSpec,
     schema::{ColumnKind, POOLED_VALUE, Schema, SchemaContent},
@@ -12,13 +14,14 @@ use spec::{
 /// Rows that are decoded at a time.
 const BATCH: usize = 1024;
 
-/// Surveys training examples that were read for [`survey::for_reading`].
+/// Surveys training examples that were read for [`survey::for_reading`]. `checked` has one row of each person in `cells`.
 ///
 /// # Errors
 /// Fails if the run has no survey, for a reason that does not depend on the examples.
 pub fn survey_scales(
     spec: &RunSpec,
     examples: &Dataset,
+    (cells, checked): (&SurveyTable, &[usize]),
     plan: &NoisePlan,
     key: &NoiseKey,
 ) -> Result<SiteScales, TrainError> {
@@ -55,7 +58,11 @@ pub fn survey_scales(
     }
     let numbers = survey::ranges(spec).into_iter().map(|(_, range)| Variable::Number(range));
     let variables: Vec<_> = numbers.chain(categories.iter().map(|_| Variable::Category(1))).collect();
-    SiteScales::measure(&variables, &rows, &usable_rows_by_person(examples), plan, key).map_err(privacy_error)
+    let missed = |unit| {
+        count_missed(checked.iter().copied(), cells.width(), unit, |row, column| cells.is_missed(row, column))
+    };
+    SiteScales::measure(&variables, &rows, &usable_rows_by_person(examples), missed, plan, key)
+        .map_err(privacy_error)
 }
 
 /// Iterates over the inputs of a column, except the one for rare values, which every undeclared value sets.

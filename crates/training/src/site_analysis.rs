@@ -6,7 +6,7 @@ use analyses::{
     AnalysisError, AnalysisSettings, Cache, Columns, Question, SiteRules,
     disclosure::{
         Audit, CountScope, Figure, RowSelection, SiteLimits, SizeLayout,
-        levels::{AnalysedRun, CellFindings, ROWS_PER_LEFT_OUT},
+        levels::{AnalysedRun, CellFindings},
     },
     study::NamedAnalysis,
 };
@@ -24,6 +24,8 @@ const OUTPUT_BYTES: u64 = 32;
 const WORD_BYTES: u64 = 4 * 8;
 /// The most rows that a site leaves out of its table, as a multiple of its minimum.
 const LEFT_OUT_MINIMUMS: usize = 20;
+/// For the sake of a later run, a site leaves out at most one in this many rows.
+const ROWS_PER_LEFT_OUT_EARLY: usize = 50;
 
 /// Estimates the peak memory of an analysis at a site, in bytes. Without a schema, the table is only described.
 pub(crate) fn estimate_memory(spec: &RunSpec, table: &MemoryFootprint) -> u64 {
@@ -227,7 +229,7 @@ impl SiteAnalysis {
             if self.limits.may_expose_later { self.audit.incomplete_differences(&alone) } else { Vec::new() };
         let is_used = if later.is_empty() { Vec::new() } else { self.audit.used_rows() };
         later.retain(|rows| {
-            rows.len() <= self.rows.rows() / ROWS_PER_LEFT_OUT && rows.iter().any(|&row| is_used[row])
+            rows.len() <= self.rows.rows() / ROWS_PER_LEFT_OUT_EARLY && rows.iter().any(|&row| is_used[row])
         });
         let groups = refused.chain(&cells.behind_hidden).chain(&later).filter(|rows| are_unused(rows));
         let rows: BTreeSet<usize> =

@@ -127,6 +127,9 @@ impl PrivacyFilter {
     /// # Errors
     /// Fails if no bound is known for an event.
     pub fn best_order(planned: &PrivacyLedger, delta: f64) -> Result<CostMeasure, AccountingError> {
+        if planned.threshold_delta() > 0.0 {
+            return Err(AccountingError::Threshold);
+        }
         rdp::epsilon(planned, delta, 1).map(|best| CostMeasure::Renyi { order: best.order })
     }
 

@@ -94,12 +94,16 @@ impl Mu {
 }
 
 /// Returns the ledger's μ for groups of `group` units, or `None` unless all events are Gaussian mechanisms
-/// without subsampling.
+/// without subsampling. It holds except with the probability [`PrivacyLedger::threshold_delta`].
 pub fn mu(ledger: &PrivacyLedger, group: u32) -> Option<Mu> {
     let mut square = 0.0;
     for (event, count) in ledger.merged() {
         let mu = match (&event.mechanism, event.sampling) {
-            (Mechanism::Gaussian { noise_multiplier }, Sampling::Everyone) => 1.0 / noise_multiplier.get(),
+            (
+                Mechanism::Gaussian { noise_multiplier }
+                | Mechanism::GaussianThreshold { noise_multiplier, .. },
+                Sampling::Everyone,
+            ) => 1.0 / noise_multiplier.get(),
             (Mechanism::Gaussian { noise_multiplier }, Sampling::Poisson { rate }) if rate.get() == 1.0 => {
                 1.0 / noise_multiplier.get()
             }

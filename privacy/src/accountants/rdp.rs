@@ -184,7 +184,8 @@ impl DivergenceSource {
         let mechanism = &event.mechanism;
         if event.sampling == Sampling::Everyone {
             let gaussian = match mechanism {
-                Mechanism::Gaussian { noise_multiplier } => Some(1.0 / noise_multiplier.get()),
+                Mechanism::Gaussian { noise_multiplier }
+                | Mechanism::GaussianThreshold { noise_multiplier, .. } => Some(1.0 / noise_multiplier.get()),
                 Mechanism::DiscreteGaussian { deviation, sensitivity, dimensions }
                     if dimensions.get() > 1 =>
                 {

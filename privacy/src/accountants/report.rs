@@ -42,6 +42,11 @@ impl Accountant {
     /// # Errors
     /// Fails if this accountant cannot give a sound bound for the ledger.
     pub fn epsilon(self, ledger: &PrivacyLedger, delta: f64, group: u32) -> Result<f64, AccountingError> {
+        let thresholds = threshold_delta(ledger, group)?;
+        if thresholds > 0.0 && thresholds >= delta {
+            return Err(AccountingError::Threshold);
+        }
+        let delta = delta - thresholds;
         match self {
             Self::Pure => pure::epsilon(ledger, group).ok_or(AccountingError::NotPure),
             Self::Gaussian => {
@@ -58,7 +63,8 @@ impl Accountant {
     /// # Errors
     /// Fails in the same cases as [`Accountant::epsilon`].
     pub fn delta(self, ledger: &PrivacyLedger, epsilon: f64, group: u32) -> Result<f64, AccountingError> {
-        match self {
+        let thresholds = threshold_delta(ledger, group)?;
+        let of_noise = match self {
             Self::Pure => {
                 let pure = pure::epsilon(ledger, group).ok_or(AccountingError::NotPure)?;
                 Ok(if pure <= epsilon { 0.0 } else { 1.0 })
@@ -69,8 +75,14 @@ impl Accountant {
             Self::Rdp => rdp::delta(ledger, epsilon, group),
             Self::Contour => contour::delta(ledger, epsilon, group),
             Self::Pld => pld::delta(ledger, epsilon, group),
-        }
+        };
+        Ok(of_noise? + thresholds)
     }
+}
+
+/// A threshold hides the value of one unit, and not that of a group.
+fn threshold_delta(ledger: &PrivacyLedger, group: u32) -> Result<f64, AccountingError> {
+    Some(ledger.threshold_delta()).filter(|delta| *delta <= 0.0 || group == 1).ok_or(AccountingError::Group)
 }
 
 /// Why an accountant cannot give a bound.
@@ -79,6 +91,9 @@ pub enum AccountingError {
     /// This accountant has a finite ε only for δ above 0.
     #[error("δ is 0, for which this accountant has no finite ε")]
     DeltaZero,
+    /// Thresholds have used all of δ, or a Rényi filter has none for them.
+    #[error("no δ is left for the threshold of a survey of values")]
+    Threshold,
     /// An event is not pure ε-DP.
     #[error("an event has no pure ε")]
     NotPure,

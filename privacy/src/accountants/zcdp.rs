@@ -22,7 +22,9 @@ pub(crate) fn event_rho(mechanism: &Mechanism, moves: f64) -> Option<f64> {
             Some(0.5 * (k * (1.0 - noise.get()) / noise.get()).ln_1p().powi(2))
         }
         Mechanism::Correlated { .. } => correlated_mu(mechanism).map(|mu| 0.5 * square * mu * mu),
-        Mechanism::Skellam { .. } | Mechanism::DistributedDiscreteGaussian { .. } => None,
+        Mechanism::Skellam { .. }
+        | Mechanism::DistributedDiscreteGaussian { .. }
+        | Mechanism::GaussianThreshold { .. } => None,
     }
 }
 

@@ -39,6 +39,12 @@ impl BudgetAccount {
         if budget.delta() == 0.0 {
             return Some(format!("{limit} has δ = 0, which no run can meet; its `delta` must be above 0"));
         }
+        if after.lacks_threshold_delta() {
+            return Some(format!(
+                "the first run on this data set has left {limit} no δ for finding categories; list the `values` of each in \
+                 `[data.variables]`"
+            ));
+        }
         if after.breaks_single_mechanism() {
             let first = after.state.rule.as_ref().and_then(|rule| rule.only.as_ref());
             let allowed = if first.is_some_and(|first| after.is_exact(first)) {
@@ -109,7 +115,9 @@ impl BudgetAccount {
 fn with_more_noise(event: &PrivacyEvent, factor: f64) -> Option<PrivacyEvent> {
     let mut event = event.clone();
     match &mut event.mechanism {
-        Mechanism::Gaussian { noise_multiplier } | Mechanism::Correlated { noise_multiplier, .. } => {
+        Mechanism::Gaussian { noise_multiplier }
+        | Mechanism::GaussianThreshold { noise_multiplier, .. }
+        | Mechanism::Correlated { noise_multiplier, .. } => {
             *noise_multiplier = NoiseMultiplier::new(noise_multiplier.get() * factor).ok()?;
         }
         Mechanism::DiscreteGaussian { deviation, .. }

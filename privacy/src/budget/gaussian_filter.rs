@@ -2,7 +2,7 @@
 //!
 //! A budget (ε, δ) fixes `S = δ/2`, and the `M` for which `M`-GDP implies (ε, δ − S)-DP. A schedule's share is the smallest
 //! `c` for which `G(M√c) ⊗ f(0, cS)` dominates it. That is a Gaussian mechanism, together with a mechanism that reveals the
-//! data with probability `cS`. The second part covers the heavy tail of a sampled mechanism. The shares may add up to 1.
+//! data with probability `cS`. The second part covers the heavy tail of a sampled mechanism, or a threshold. The shares may add up to 1.
 //!
 //! This is (ε, δ)-DP even if each schedule is chosen after earlier results were seen:
 //!
@@ -75,9 +75,14 @@ impl GaussianFilter {
 
     /// Returns an upper bound on the share of a fixed schedule. It is infinite if no bound is known.
     pub(super) fn share(self, schedule: &PrivacyLedger) -> f64 {
+        let thresholds = schedule.threshold_delta() / (TAIL_FRACTION * self.delta);
         if let Some(mu) = gaussian::mu(schedule, 1) {
-            return (mu.get() / self.mu).powi(2);
+            return (mu.get() / self.mu).powi(2).max(thresholds);
         }
+        self.sampled_share(schedule) + thresholds.max(0.0)
+    }
+
+    fn sampled_share(self, schedule: &PrivacyLedger) -> f64 {
         let key = format!("{self:?} {schedule:?}");
         let cache = || SHARES.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(share) = cache().get(&key) {

@@ -142,7 +142,9 @@ impl BudgetAccount {
     /// Returns whether the ledger and the added releases are within the budget.
     pub fn fits(&self) -> bool {
         let within = |(charged, budget): (f64, PrivacyBudget)| charged <= budget.epsilon();
-        !self.breaks_single_mechanism() && self.charged().zip(self.budget).is_none_or(within)
+        !self.breaks_single_mechanism()
+            && !self.lacks_threshold_delta()
+            && self.charged().zip(self.budget).is_none_or(within)
     }
 
     /// Returns how much of the budget is used, or `None` without a budget.
@@ -161,6 +163,12 @@ impl BudgetAccount {
             charged: self.charged().filter(|charged| charged.is_finite()),
             remaining: self.remaining().unwrap_or(0.0),
         })
+    }
+
+    /// Only the Gaussian filter sets a part of δ aside in advance, which a threshold needs under adaptive composition.
+    fn lacks_threshold_delta(&self) -> bool {
+        self.state.rule.is_some()
+            && self.ledger.events()[self.released..].iter().any(|it| it.mechanism.threshold_delta() > 0.0)
     }
 
     fn breaks_single_mechanism(&self) -> bool {

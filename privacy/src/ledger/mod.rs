@@ -43,6 +43,14 @@ pub enum Mechanism {
         /// Standard deviation of the noise divided by the clipping norm.
         noise_multiplier: NoiseMultiplier,
     },
+    /// Gaussian noise on the counts of values that are not known in advance, of which only those above a threshold are
+    /// released. It is a Gaussian mechanism, except with probability `delta`.
+    GaussianThreshold {
+        /// Standard deviation of the noise divided by the largest L2 norm of one contribution.
+        noise_multiplier: NoiseMultiplier,
+        /// The probability that a value of a single unit passes the threshold.
+        delta: Probability,
+    },
     /// Discrete Gaussian noise on a sum of integer vectors (Canonne, Kamath and Steinke 2020).
     DiscreteGaussian {
         /// σ, in units of the grid.
@@ -308,6 +316,11 @@ impl PrivacyLedger {
         &self.events
     }
 
+    /// Returns the part of δ that thresholds have used. Only the rest is left for the noise.
+    pub fn threshold_delta(&self) -> f64 {
+        self.events.iter().map(|event| event.count.get() as f64 * event.mechanism.threshold_delta()).sum()
+    }
+
     /// Returns each distinct event with its total count, in an order that is independent of the recording
     /// order.
     pub(crate) fn merged(&self) -> Vec<(&PrivacyEvent, f64)> {
@@ -339,9 +352,12 @@ fn check(event: &PrivacyEvent, adjacency: Adjacency) -> Result<(), LedgerError> 
         matches!(event.mechanism, Mechanism::DiscreteGaussian { dimensions, .. } if dimensions.get() == 1);
     match (&event.mechanism, event.sampling) {
         (_, Sampling::Everyone) => Ok(()),
-        (Mechanism::RandomizedResponse { .. } | Mechanism::Correlated { .. }, _) => {
-            refuse("no amplification is proved for it; use `everyone`")
-        }
+        (
+            Mechanism::RandomizedResponse { .. }
+            | Mechanism::Correlated { .. }
+            | Mechanism::GaussianThreshold { .. },
+            _,
+        ) => refuse("no amplification is proved for it; use `everyone`"),
         (Mechanism::Gaussian { .. }, Sampling::FixedSize { .. }) if replace => Ok(()),
         (_, Sampling::FixedSize { .. }) => {
             refuse("only `gaussian` with the adjacency `replace_one` is covered")
@@ -390,6 +406,7 @@ impl Mechanism {
     fn name(&self) -> &'static str {
         match self {
             Self::Gaussian { .. } => "gaussian",
+            Self::GaussianThreshold { .. } => "gaussian_threshold",
             Self::DiscreteGaussian { .. } => "discrete_gaussian",
             Self::Laplace { .. } => "laplace",
             Self::DiscreteLaplace { .. } => "discrete_laplace",

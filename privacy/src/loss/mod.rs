@@ -82,7 +82,8 @@ impl PrivacyLoss {
     /// are known.
     pub(crate) fn from_event(event: &PrivacyEvent, adjacency: Adjacency, group: u32) -> Option<Self> {
         let (noise, unit) = match event.mechanism {
-            Mechanism::Gaussian { noise_multiplier } => {
+            Mechanism::Gaussian { noise_multiplier }
+            | Mechanism::GaussianThreshold { noise_multiplier, .. } => {
                 (NoiseDistribution::Gaussian(noise_multiplier.get()), 1.0)
             }
             Mechanism::Laplace { noise_multiplier } => {

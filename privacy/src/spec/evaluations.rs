@@ -5,7 +5,8 @@
 
 use super::{MechanismKind, NoiseLevel, NoisePlan, PlanError, PrivacySpec, RunDimensions, wrong};
 use crate::{
-    Adjacency, Mechanism, NoiseMultiplier, ParameterError, PrivacyBudget, PrivacyEvent, Sampling,
+    Adjacency, Mechanism, NoiseMultiplier, ParameterError, PrivacyBudget, PrivacyEvent, Probability,
+    Sampling,
     accountants::gaussian,
     budget::spare_mu,
     parameters::require,
@@ -13,9 +14,13 @@ use crate::{
 };
 use std::num::NonZeroU64;
 
+/// The fraction of a run's δ that the threshold of its survey of values uses.
+const THRESHOLD_FRACTION: f64 = 1e-3;
+
 impl PrivacySpec {
     /// Like [`Self::plan`], for a run with `count` evaluations. They get up to the fraction `share` of the μ² of the Gaussian
     /// mechanism that has the run's guarantee. A target ε covers them, and a fixed noise multiplier applies only to training.
+    /// With `has_threshold`, any of them may be a [survey of values](crate::value_survey).
     ///
     /// # Errors
     /// Fails like [`Self::plan`], and for any mechanism but DP-SGD without a participation cap.
@@ -24,6 +29,7 @@ impl PrivacySpec {
         dimensions: RunDimensions,
         count: NonZeroU64,
         share: f64,
+        has_threshold: bool,
     ) -> Result<NoisePlan, PlanError> {
         if self.mechanism != MechanismKind::DpSgd || self.participation.is_some() {
             return Ok(wrong(
@@ -39,11 +45,13 @@ impl PrivacySpec {
         let distance = if self.adjacency == Adjacency::ReplaceOne { 2.0 } else { 1.0 };
         let evaluations = |mu: f64| {
             let noise_multiplier = NoiseMultiplier::new(distance * (count.get() as f64).sqrt() / mu)?;
-            Ok::<_, ParameterError>(PrivacyEvent {
-                mechanism: Mechanism::Gaussian { noise_multiplier },
-                sampling: Sampling::Everyone,
-                count,
-            })
+            let mechanism = if has_threshold {
+                let delta = Probability::new(THRESHOLD_FRACTION * self.delta / count.get() as f64)?;
+                Mechanism::GaussianThreshold { noise_multiplier, delta }
+            } else {
+                Mechanism::Gaussian { noise_multiplier }
+            };
+            Ok::<_, ParameterError>(PrivacyEvent { mechanism, sampling: Sampling::Everyone, count })
         };
         let mu = share.sqrt() / gaussian::noise(guarantee)?.get();
         let mut plan = self.plan_after(dimensions, Some(evaluations(mu)?))?;
@@ -78,7 +86,10 @@ impl EvaluationNoise {
     /// Fails if the plan has no evaluations, or if their noise exceeds the sampler's range.
     pub fn new(plan: &NoisePlan, sensitivity: f64) -> Result<Self, ParameterError> {
         let multiplier = match plan.evaluations().map(|event| &event.mechanism) {
-            Some(Mechanism::Gaussian { noise_multiplier }) => noise_multiplier.get(),
+            Some(
+                Mechanism::Gaussian { noise_multiplier }
+                | Mechanism::GaussianThreshold { noise_multiplier, .. },
+            ) => noise_multiplier.get(),
             _ => 0.0,
         };
         let variance = NonZeroU64::new(((multiplier * sensitivity).powi(2) * (1.0 + 1e-14)).ceil() as u64);

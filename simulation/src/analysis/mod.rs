@@ -3,6 +3,7 @@
 
 pub mod comparison;
 mod screening;
+mod value_survey;
 
 pub use screening::SimulatedPolicy;
 
@@ -49,6 +50,15 @@ pub struct AnalysisOptions {
     pub sites: Option<usize>,
     /// Derives the noise from the run's seed. This is for tests and gives no privacy.
     pub reproducible_noise: bool,
+}
+
+impl AnalysisOptions {
+    fn noise_key(self, spec: &RunSpec, round: u64, site: usize) -> Result<NoiseKey, TrainError> {
+        if !self.reproducible_noise {
+            return generate_key();
+        }
+        Ok(NoiseKey::new(*blake3::hash(format!("{} {round} {site}", spec.seed).as_bytes()).as_bytes()))
+    }
 }
 
 /// The outcome of a simulated analysis.
@@ -132,8 +142,10 @@ impl SimulatedSites {
         select: Option<&mut SelectRows<'_>>,
     ) -> Result<Self, AnalysisFailure> {
         let describes_sums = spec.asks_for_schema() && !spec.pipeline().is_masked();
+        let (spec, surveyed) = value_survey::apply(spec, source, options)?;
         let PooledRows { spec, mut notes, mut sites, people, identifiers, cells } =
-            PooledRows::read(spec, &source.for_run(spec, None)?)?;
+            PooledRows::read(&spec, &source.for_run(&spec, None)?)?;
+        notes.extend(surveyed);
         let has_built_in_site = match &cells {
             Cells::Exact(tables) => tables.has_built_in_site(),
             Cells::Private(_) => data::uses_built_in_site(source, &spec)?,
@@ -214,12 +226,7 @@ impl SimulatedSites {
         let (spec, mut state) = (run.spec(), plan.analysis.start());
         for round in screened.rounds..plan.round_limit {
             let noise = |site: usize| {
-                let seeded = || {
-                    NoiseKey::new(
-                        *blake3::hash(format!("{} {round} {site}", spec.seed).as_bytes()).as_bytes(),
-                    )
-                };
-                let key = || if options.reproducible_noise { Ok(seeded()) } else { generate_key() };
+                let key = || options.noise_key(spec, round, site);
                 privacy.as_ref().map(|privacy| Ok(LocalNoise::new(Arc::clone(privacy), key()?))).transpose()
             };
             let length = plan

@@ -57,6 +57,7 @@ struct Sites<'a> {
     given: &'a mut [SiteAnalysis],
     changed: BTreeMap<usize, SiteAnalysis>,
     rounds: u64,
+    pools_levels: bool,
 }
 
 fn add(total: &mut Vec<i64>, words: &[i64]) {
@@ -109,7 +110,10 @@ impl Sites<'_> {
         // As at real sites, the rules that need no totals come before the size round.
         let mut is_pending = layout.is_some();
         loop {
-            let pools_cells = has_pairs && limits.counts == CountScope::PooledAcrossRuns && layout.is_some();
+            let pools_cells = has_pairs
+                && self.pools_levels
+                && limits.counts == CountScope::PooledAcrossRuns
+                && layout.is_some();
             let totals =
                 layout.as_ref().filter(|_| !is_pending).map(|layout| self.size_round(layout, pools_cells));
             self.rounds += 2 * u64::from(totals.is_some() && spec.pipeline().is_masked());
@@ -196,7 +200,8 @@ pub(super) fn screen(
     let mut limits = settings.limits(spec);
     limits.reveals_site &= has_built_in_site;
     let flags = given.first().and_then(|site| site.plan().hidden_cells(spec));
-    let mut sites = Sites { spec, names, given, changed: BTreeMap::new(), rounds: 0 };
+    let mut sites =
+        Sites { spec, names, given, changed: BTreeMap::new(), rounds: 0, pools_levels: settings.pool_levels };
     let mut screened = Screened::default();
     match (policy, flags) {
         (SimulatedPolicy::Applied(_), Some(flags)) => {

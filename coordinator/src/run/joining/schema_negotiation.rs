@@ -155,8 +155,9 @@ pub(crate) async fn adopt(
         let begun = tokio::task::spawn_blocking(begin).await.map_err(failure)?;
         return Ok((begun.map_err(failure)?, notes));
     }
-    // A survey changes only scales, so the run keeps the model that it has.
-    Ok((if record.has_model() { record } else { with_model(parts, record).await? }, notes))
+    // Other scales fit the same model, but other categories do not.
+    let keeps_model = record.has_model() && !spec::surveyed_values::is_needed(&record.spec);
+    Ok((if keeps_model { record } else { with_model(parts, record).await? }, notes))
 }
 
 /// Returns the log event for a schema that these sites have agreed on.

@@ -73,8 +73,8 @@ pub(super) fn apply(sheet: &mut ParsedTable, keys: &TableOptions) -> Result<(), 
     match &keys.run.rows {
         RowTreatment::KeepAll => {}
         RowTreatment::Identify(columns) => {
-            let all = || sheet.names().iter().map(|name| normalise_name(name)).collect();
-            let columns = if columns.is_empty() { all() } else { columns.clone() };
+            let present = sheet.names().iter().map(|name| normalise_name(name));
+            let columns = present.filter(|name| columns.is_empty() || columns.contains(name)).collect();
             let lines = sheet.rows.lines.iter().map(|line| *line as u64).collect();
             sheet.computed.identities = RowIdentities { hashes: hash(sheet, &columns), lines, columns };
         }

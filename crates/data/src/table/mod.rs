@@ -34,6 +34,7 @@ mod typing;
 
 pub use analysis::columns::{AnalysisTables, TableColumns};
 pub use analysis::row_selection::{SelectedData, uses_built_in_site};
+pub use analysis::survey_cells::SurveyCells;
 pub use computed::{CohortRows, hidden_variables_warning, with_cohort};
 pub use diagnostics::declarations::with_declarations;
 pub use diagnostics::header_check::header_problems;

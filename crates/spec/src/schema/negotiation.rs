@@ -304,7 +304,9 @@ fn single_site_class_warnings(label: &ColumnKind, sites: &[SiteColumn<'_>]) -> V
     let reporters = sites_by_value(sites);
     let mut notes = values.iter().filter_map(|value| match reporters.get(&normalise_value(value))?[..] {
         [site] => {
-            let note = Note::remark(format!("class {value} is at {site} only: another spelling?"));
+            let note = Note::remark(format!(
+                "only {site} reports class {value}, which is rare or absent elsewhere: another spelling?"
+            ));
             Some(note.in_columns([&sites[0].column.name]).with("classes", [value]).about_sites([site]))
         }
         _ => None,

@@ -18,6 +18,30 @@ const MODEL_KEY: &str = "declared";
 /// Marks a model with expressions or dates that was fitted on the exact text of codes and on local dates.
 const EXACT_KEY: &str = "exact_cells";
 
+/// The `values` of a column whose values a private run finds.
+const SURVEY: &str = "survey";
+/// The values that such a column has until then.
+const UNSURVEYED: [&str; 2] = ["(not surveyed)", POOLED_VALUE];
+/// The longest value that a survey counts, in bytes.
+const SURVEYED_BYTES: usize = 200;
+
+/// Returns whether a survey may find this value.
+pub fn is_surveyable(value: &str) -> bool {
+    is_printable(value) && value.len() <= SURVEYED_BYTES && !UNSURVEYED.contains(&value)
+}
+
+/// Returns whether these values only stand for those that a survey will find.
+pub fn are_unsurveyed(values: &[String]) -> bool {
+    values == UNSURVEYED
+}
+
+impl ColumnKind {
+    /// Returns whether this is a category whose values a survey has yet to find.
+    pub fn is_unsurveyed(&self) -> bool {
+        matches!(self, Self::Category { values } if are_unsurveyed(values))
+    }
+}
+
 /// Returns whether the JSON of a model or schema is from a release that read codes by their value and dates in UTC, and
 /// whether that can affect the model.
 pub fn reads_cells_by_value(json: &str) -> bool {
@@ -31,9 +55,11 @@ pub fn reads_cells_by_value(json: &str) -> bool {
 #[serde(default, deny_unknown_fields)]
 pub struct DeclaredVariable {
     /// All values of a categorical column, as text or numbers. The first is the reference level. None is dropped as rare,
-    /// and values that differ only in letter case are kept apart.
-    #[serde(deserialize_with = "values_as_text", skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Option<Vec<Value>>")]
+    /// and values that differ only in letter case are kept apart. With `"survey"`, a private run finds the frequent values by
+    /// noised counts, within its ε and δ.
+    #[serde(deserialize_with = "values_as_text", serialize_with = "written_values")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<WrittenValues>")]
     values: Option<Vec<String>>,
     /// The unit of a numeric column. A table that states another unit is refused.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,6 +77,31 @@ pub struct DeclaredVariable {
     target: bool,
 }
 
+/// A list of values, or `"survey"`.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "expected a list of values, or \"survey\"")]
+#[schemars(inline)]
+enum WrittenValues {
+    Listed(Vec<Value>),
+    Surveyed(SurveyWord),
+}
+
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+#[schemars(inline)]
+enum SurveyWord {
+    Survey,
+}
+
+#[expect(clippy::ref_option, reason = "serde passes a reference")]
+fn written_values<S: serde::Serializer>(values: &Option<Vec<String>>, to: S) -> Result<S::Ok, S::Error> {
+    if values.as_deref().is_some_and(are_unsurveyed) {
+        to.serialize_str(SURVEY)
+    } else {
+        values.serialize(to)
+    }
+}
+
 fn values_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>, D::Error> {
     let text = |value| match value {
         Value::String(text) => Ok(text),
@@ -60,13 +111,26 @@ fn values_as_text<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<Strin
             D::Error::custom(format!("`values` has the entry {other}, expected text or a number"))
         }),
     };
-    Vec::<Value>::deserialize(from)?.into_iter().map(text).collect::<Result<_, _>>().map(Some)
+    match WrittenValues::deserialize(from)? {
+        WrittenValues::Listed(values) => values.into_iter().map(text).collect::<Result<_, _>>().map(Some),
+        WrittenValues::Surveyed(_) => Ok(Some(UNSURVEYED.map(str::to_owned).into())),
+    }
 }
 
 impl DeclaredVariable {
     /// Returns the values of a categorical column, and otherwise an empty slice.
     pub fn values(&self) -> &[String] {
         self.values.as_deref().unwrap_or_default()
+    }
+
+    /// Returns whether a private run finds the column's values.
+    pub fn is_surveyed(&self) -> bool {
+        are_unsurveyed(self.values())
+    }
+
+    /// Returns whether the run file lists the column's values.
+    pub(crate) fn is_listed(&self) -> bool {
+        self.values.is_some() && !self.is_surveyed()
     }
 
     /// Returns the unit of measurement.
@@ -127,6 +191,7 @@ impl DeclaredVariable {
             ColumnKind::Number { unit, .. } => {
                 self.values.is_none() && (self.unit.is_none() || self.unit == *unit)
             }
+            ColumnKind::Category { .. } if self.is_surveyed() => true,
             _ => self.kind().is_none_or(|declared| declared == *kind),
         }
     }
@@ -244,7 +309,7 @@ impl DeclaredVariables {
         let mut columns = Vec::new();
         for (name, variable) in self.iter() {
             let kind = variable.kind().filter(|_| variable.values.is_some() || variable.range.is_some());
-            let advice = "a private run cannot measure its columns; add `values` or `range`";
+            let advice = "a private run cannot measure its columns; add a `range`, a list of `values`, or `values = \"survey\"`";
             let kind = kind.ok_or_else(|| SpecError::new(&format!("{KEY}.{name}"), advice))?;
             let column = Column { name: name.to_owned(), kind };
             if variable.target && !is_analysis {
@@ -266,7 +331,9 @@ impl DeclaredVariables {
             return Err(SpecError::new(KEY, "applies only to tables; remove the section"));
         };
         let columns: Vec<&Column> = table.columns.iter().chain([&table.label]).collect();
-        for (name, variable) in self.iter() {
+        // An empty declaration only asks each site for the column, which the negotiation may find useless.
+        for (name, variable) in self.iter().filter(|(_, variable)| **variable != DeclaredVariable::default())
+        {
             let key = format!("{KEY}.{name}");
             let found = super::find_name(columns.iter().map(|column| column.name.as_str()), name);
             let column = found.map(|index| columns[index]).filter(|column| is_same_name(&column.name, name));
@@ -317,6 +384,11 @@ pub(crate) fn check(spec: &RunSpec) -> Result<(), SpecError> {
     for (name, variable) in declared.iter() {
         require(is_printable(name), KEY, || format!("expected the name of a column, found {name:?}"))?;
         variable.check(&format!("{KEY}.{name}"))?;
+        let has_noise = spec.pipeline().noise() == Some(crate::plan::Noise::Records);
+        require(!variable.is_surveyed() || has_noise, &format!("{KEY}.{name}.values"), || {
+            "\"survey\" needs a private analysis or `dp_sgd`; list the values, or remove the declaration"
+                .into()
+        })?;
     }
     let targets = declared.iter().filter(|(_, variable)| variable.target).count();
     require(targets <= 1, KEY, || "a run has at most one `target`; remove the others".into())?;

@@ -3,7 +3,7 @@
 //! An analysis has no label, and held-out rows only with `data.held_out`. The owner's `exclude`, `use` and `key` restrict its columns as they
 //! do those of a training run.
 
-use super::description::disclose_table;
+use super::{description::disclose_table, survey_cells::Texts};
 use crate::{
     DataError, DataSource, bound_contributions,
     dataset::KeyColumn,
@@ -87,17 +87,22 @@ impl TableColumns {
     ) -> Result<(Self, KeyColumn, Option<Vec<u64>>), DataError> {
         let mut rows = RowsRead { sites: Some(BTreeMap::new()), ..RowsRead::default() };
         let read = Self::read_records(source, columns, &mut rows)?;
-        let names: BTreeMap<u32, String> =
-            rows.sites.into_iter().flatten().map(|(name, index)| (index, name)).collect();
-        let sites = KeyColumn { names: names.into_values().collect(), of: rows.kept_sites };
-        Ok((read, sites, (!rows.people.is_empty()).then_some(rows.kept_people)))
+        Ok((read, rows.take_sites(), (!rows.people.is_empty()).then_some(rows.kept_people)))
     }
 
-    fn read_records(source: &DataSource, columns: &[Column], rows: &mut RowsRead) -> Result<Self, DataError> {
+    pub(super) fn read_records(
+        source: &DataSource,
+        columns: &[Column],
+        rows: &mut RowsRead,
+    ) -> Result<Self, DataError> {
         let source = table_source(source)?;
         let mut read = Self::new(columns.len());
-        let schema =
-            columns.first().map(|first| TableSchema { label: first.clone(), columns: columns.to_vec() });
+        let schema = match columns.split_last().filter(|_| rows.has_label) {
+            Some((label, inputs)) => Some(TableSchema { label: label.clone(), columns: inputs.to_vec() }),
+            None => {
+                columns.first().map(|first| TableSchema { label: first.clone(), columns: columns.to_vec() })
+            }
+        };
         let keys = source.keys.clone();
         for files in locate(&source, &source.path, false)? {
             let table = RecordTable::open(&files, ReadRequest::tolerant(&keys, schema.as_ref()))?;
@@ -120,14 +125,10 @@ impl TableColumns {
         rows: &mut RowsRead,
     ) -> Result<(), TableReadError> {
         let header = TableHeader(&table.names);
-        let label = keys
-            .label
-            .as_ref()
-            .map_or_else(|| label::find_in_header(header, keys).ok(), |name| header.find(name));
+        let (indices, label) = locate_allowed(header, columns, keys, rows.has_label)?;
         let cells = CellReader::new(table, keys)?;
         let mut bound = Vec::new();
-        for (column, index) in columns.iter().zip(header.locate(columns, keys)?) {
-            check_allowed(header, keys, label, index)?;
+        for (column, index) in columns.iter().zip(indices) {
             let categories = match &column.kind {
                 ColumnKind::Category { values } => {
                     Some(CategoryIndices::new(values, keys, label == Some(index))?)
@@ -161,11 +162,19 @@ impl TableColumns {
             if record.outcome.is_excluded {
                 continue;
             }
+            rows.kept_positions.extend((!rows.texts.is_empty()).then_some(rows.count));
             let is_shifted = record.exceeds(table.names.len());
+            let mut texts = rows.texts.iter_mut();
             for ((column, index, categories, unmatched), values) in bound.iter_mut().zip(&mut self.values) {
                 let cell = record.cell(*index);
                 let is_missing =
                     || cell.is_empty() || keys.is_missing(cell) || cells.missing_marker(cell).is_some();
+                if let Some(texts) = texts.next().filter(|_| column.kind.is_unsurveyed()) {
+                    let text = (!is_shifted && !is_missing()).then(|| cells.value_text(cell));
+                    let number = text.and_then(|text| texts.number(&text, keys, label == Some(*index)));
+                    values.push(number.unwrap_or(f64::NAN));
+                    continue;
+                }
                 let value = cells.unscaled(&column.kind, categories.as_ref(), cell).ok();
                 let value = value
                     .filter(|value| !is_shifted && (value.is_some() || categories.is_none() || is_missing()));
@@ -183,13 +192,48 @@ impl TableColumns {
 
 /// The rows that the tolerant reader has seen. The lists of people are empty without a `person` column.
 #[derive(Default)]
-struct RowsRead {
-    count: u64,
-    people: Vec<u64>,
-    kept_people: Vec<u64>,
+pub(super) struct RowsRead {
+    pub(super) count: u64,
+    pub(super) people: Vec<u64>,
+    pub(super) kept_people: Vec<u64>,
     /// The index of each simulated site, or `None` at a real site.
-    sites: Option<BTreeMap<String, u32>>,
-    kept_sites: Vec<u32>,
+    pub(super) sites: Option<BTreeMap<String, u32>>,
+    pub(super) kept_sites: Vec<u32>,
+    /// For a survey, the texts of each column and the positions of the kept rows. Otherwise both are empty.
+    pub(super) texts: Vec<Texts>,
+    pub(super) kept_positions: Vec<u64>,
+    /// Whether the last column is the label of a training run.
+    pub(super) has_label: bool,
+}
+
+impl RowsRead {
+    pub(super) fn take_sites(&mut self) -> KeyColumn {
+        let names: BTreeMap<u32, String> =
+            self.sites.take().into_iter().flatten().map(|(name, index)| (index, name)).collect();
+        KeyColumn { names: names.into_values().collect(), of: std::mem::take(&mut self.kept_sites) }
+    }
+}
+
+/// Returns the index of each column and of the label, unless the owner excludes one. With `has_label`, the rules of
+/// training apply, and the last column is the label.
+fn locate_allowed(
+    header: TableHeader<'_>,
+    columns: &[Column],
+    keys: &TableOptions,
+    has_label: bool,
+) -> Result<(Vec<usize>, Option<usize>), TableReadError> {
+    if let Some((label, inputs)) = columns.split_last().filter(|_| has_label) {
+        access::check_header(header, keys, &TableSchema { label: label.clone(), columns: inputs.to_vec() })?;
+        let label = header.locate_label(label, keys)?;
+        return Ok(([header.locate(inputs, keys)?, vec![label]].concat(), Some(label)));
+    }
+    let label = keys
+        .label
+        .as_ref()
+        .map_or_else(|| label::find_in_header(header, keys).ok(), |name| header.find(name));
+    let indices = header.locate(columns, keys)?;
+    indices.iter().try_for_each(|index| check_allowed(header, keys, label, *index))?;
+    Ok((indices, label))
 }
 
 /// The parsed tables of a source, from which an analysis takes its columns.

@@ -5,3 +5,4 @@ mod description;
 pub(super) mod groups;
 mod retained;
 pub(super) mod row_selection;
+pub(super) mod survey_cells;

@@ -53,7 +53,7 @@ impl<'a> InputMeans<'a> {
             let is_declared = scale(column)
                 .is_some_and(|(mean, std)| spec::schema::public_scale::is_handwritten(mean, std));
             Some(if is_declared || distance.abs() > POPULATION_DISTANCE {
-                note
+                note.with("check", [Code::FarFromSchema.name()])
             } else {
                 Note::warning(Code::FarFromSchema, note.text()).in_columns(note.columns())
             })

@@ -127,6 +127,15 @@ impl<'a> CellReader<'a> {
         self.plain(cell).map_or(cell.into(), |number| number.to_string().into())
     }
 
+    /// Like [`Self::category_text`], but keeps a code whose spelling may matter, such as `250.10`.
+    pub(in crate::table) fn value_text<'b>(&self, cell: &'b str) -> Cow<'b, str> {
+        if crate::table::parsing::exact_text::is_respelled(cell) {
+            cell.into()
+        } else {
+            self.category_text(cell)
+        }
+    }
+
     /// Converts a cell to its standardised number, 0 or 1 for a boolean, or its category index. Returns
     /// `None` for a missing value.
     fn value(&self, column: &BoundColumn<'_>, cell: &str) -> Result<Option<f32>, &'static str> {
@@ -150,11 +159,7 @@ impl<'a> CellReader<'a> {
         match kind {
             ColumnKind::Category { .. } => {
                 let reader = NumberReader { decimal: self.decimal.unwrap_or('.'), keys: self.keys };
-                let text = if marker.is_some() || crate::table::parsing::exact_text::is_respelled(cell) {
-                    cell.into()
-                } else {
-                    self.category_text(cell)
-                };
+                let text = if marker.is_some() { cell.into() } else { self.value_text(cell) };
                 let values = categories.filter(|_| !cell.is_empty());
                 let index = values.map(|values| values.find(&text, &reader));
                 Ok(index.filter(|index| *index >= 0.0))

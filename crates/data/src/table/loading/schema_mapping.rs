@@ -290,7 +290,8 @@ impl CategoryIndices {
         known.insert(values.iter().zip((0..).map(f64::from)).collect());
         // All aliases are resolved first, because one site's code may be the run's code for another class.
         let mut aliases = Vec::new();
-        for (class, local) in keys.classes.iter().filter(|_| is_label) {
+        let has_aliases = is_label && !spec::schema::variables::are_unsurveyed(values);
+        for (class, local) in keys.classes.iter().filter(|_| has_aliases) {
             let unknown = || {
                 TableReadError::new(
                     "classes",
