@@ -50,6 +50,9 @@ struct AnalysedRows {
     /// The earlier runs and the columns in which the result hides a small difference.
     #[serde(skip)]
     covered: BTreeSet<(String, String)>,
+    /// The columns that lack a value in a row that the filters keep.
+    #[serde(skip)]
+    incomplete: Vec<String>,
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -85,6 +88,9 @@ impl AnalysedRows {
         if let Some(people) = rows.people() {
             used.sort_by_key(|&row| people[row]);
         }
+        let is_incomplete = |values: &Values| (0..rows.rows()).any(|row| values.get(row).is_nan());
+        let incomplete = columns.iter().filter(|(_, values)| is_incomplete(values));
+        let incomplete = incomplete.map(|(column, _)| format!("`{}`", column.name)).collect();
         let columns = columns.iter().map(|&(column, values)| {
             let (version, [rows, values]) =
                 RowFingerprint::from_column(values, &level_hashes(column), &used, rows.people());
@@ -98,6 +104,7 @@ impl AnalysedRows {
             releases: Releases::default(),
             has_levels: true,
             covered: BTreeSet::new(),
+            incomplete,
         }
     }
 
@@ -130,7 +137,16 @@ impl AnalysedRows {
             verdict.map_err(|rule| {
                 let detail = match rule {
                     SmallDifference::AtSite => self.explain(earlier, name, limits, unit),
-                    SmallDifference::Pooled => pooled_difference_refusal(&earlier.run, minimum, unit),
+                    SmallDifference::Pooled => {
+                        let by_missing_values = self.cohort == earlier.cohort
+                            && self.columns[name].version == earlier.columns[name].version;
+                        let what = if by_missing_values && !self.incomplete.is_empty() {
+                            format!("the rows where {} is missing", self.incomplete.join(" or "))
+                        } else {
+                            format!("column `{name}`")
+                        };
+                        pooled_difference_refusal(&what, &earlier.run, minimum, unit, by_missing_values)
+                    }
                 };
                 JobError::disclosure(detail)
             })?;

@@ -67,10 +67,16 @@ impl RowRecord {
 
     fn identify(&self, config: &Config, spec: &RunSpec) -> Result<RowIdentities, TrainError> {
         let source = config.datasets.get(&spec.data.name);
-        Ok(source
-            .map(|source| RowIdentities::read(source, spec, &self.left_out.columns))
-            .transpose()?
-            .unwrap_or_default())
+        let LeftOutRows { columns, hashes } = &self.left_out;
+        let rows =
+            source.map(|source| RowIdentities::read(source, spec, columns)).transpose()?.unwrap_or_default();
+        match columns.difference(&rows.columns).next().filter(|_| !hashes.is_empty()) {
+            Some(column) => Err(TrainError::Data(format!(
+                "the table has lost the column `{column}`, by which this site recognises the rows that it leaves out of every \
+                 result; its owner must restore the column, and can hide it with `exclude`"
+            ))),
+            None => Ok(rows),
+        }
     }
 }
 

@@ -124,6 +124,10 @@ impl PrivacyAccount {
         Ok(self.budgets.admit_round(&cost.round)?)
     }
 
+    pub(crate) fn config(&self) -> &Config {
+        &self.config
+    }
+
     pub fn state_dir(&self) -> &std::path::Path {
         &self.config.state_dir
     }

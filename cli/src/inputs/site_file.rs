@@ -57,6 +57,7 @@ expressions = true  # runs may filter rows and derive variables
 "#;
 const STUDY: &str = r#"site_variable = true  # runs may show this site's own results, as a meta-analysis does
 counts = "pooled-across-runs"  # under masks, minimums apply to all sites together, as the coordinator and they report them
+pool_levels = true  # so do the differences in each level, whose totals the other sites can read
 explain_refusals = true  # the analyst learns which rule declines a run, but no count
 "#;
 const POOLED_TRUST: &str = "masked analyses apply the minimum to all sites together, which trusts the coordinator and the other \

@@ -76,7 +76,12 @@ impl<'a> ReportFile<'a> {
             Self::Svg => report.to_svg().ok_or_else(|| lacks("plot; export it as .csv or .json")),
             Self::Model => {
                 let model = report.model.as_ref().ok_or_else(|| {
-                    lacks("model; leave `--model` out, and export the result as .csv or .json")
+                    let why = if report.has_hidden_coefficient() {
+                        ", because a coefficient is hidden"
+                    } else {
+                        ""
+                    };
+                    lacks(&format!("model{why}; leave `--model` out, and export the result as .csv or .json"))
                 })?;
                 Ok(model.json().to_owned())
             }

@@ -89,7 +89,7 @@ def test_a_simulated_regression_warns_about_people_that_nothing_names(processes)
 
 
 @pytest.mark.usefixtures("on_path")
-@pytest.mark.parametrize("kind", ["fedavg", "fedprox", "feddyn", "scaffold"])
+@pytest.mark.parametrize("kind", ["fedavg", "fedprox", "feddyn", "scaffold", "fedyogi"])
 def test_the_shortest_run_is_calibrated_on_unequal_sites(processes, kind):
     (processes.folder / "sites").mkdir()
     rng, tables = np.random.default_rng(0), []
@@ -97,8 +97,9 @@ def test_the_shortest_run_is_calibrated_on_unequal_sites(processes, kind):
         crp = rng.normal(size=rows).round(2)
         tables.append(pd.DataFrame({"crp": crp, "ill": np.where(rng.logistic(risk + crp) > 0, "yes", "no")}))
         tables[-1].to_csv(processes.folder / f"sites/{site}.csv", index=False)
-    pooled = pd.concat(tables)
-    outcome = simulate(processes, merged(TRAINING, {"rounds": 40, "algorithm.kind": kind}), "--data=sites")
+    # The server's momentum takes longer to settle.
+    pooled, rounds = pd.concat(tables), 100 if kind == "fedyogi" else 40
+    outcome = simulate(processes, merged(TRAINING, {"rounds": rounds, "algorithm.kind": kind}), "--data=sites")
     risks = load(outcome.models[0]).predict_proba(pooled[["crp"]])[:, 1]
     assert risks.mean() == pytest.approx((pooled.ill == "yes").mean(), abs=0.025)
 
@@ -157,11 +158,13 @@ def test_a_generated_run_is_masked_if_it_can_be(processes, has_secret):
         wait_until(lambda: "lacks the federation's secret" in processes.show(run)["reason"], "the reason")
 
 
-def test_a_column_that_a_site_leaves_out_is_named_before_any_approval(processes):
+@pytest.mark.parametrize("flag", ["--epsilon=2", "--model=network", "--model=trees"])
+def test_a_column_that_a_site_leaves_out_is_named_before_any_approval(processes, flag):
     write_sites(processes, (1, 1, 1))
-    processes.run("starling", "init", "run", "sites", "--target=sbp", "--dataset=t", "--epsilon=2")
-    budget = {"epsilon": 3, "delta": 1e-5}
-    configs = sites({"policy.runs": "approved", "policy.analyses": ["trees"], "budgets.t": budget})
+    processes.run("starling", "init", "run", "sites", "--target=sbp", "--dataset=t", flag)
+    budget = {"budgets.t": {"epsilon": 3, "delta": 1e-5}}
+    own = budget if "epsilon" in flag else {"secure.secret": processes.new_secret()}
+    configs = sites({"policy.runs": "approved", "policy.analyses": ["trees"]}, own)
     configs["c"] = merged(configs["c"], {"data.t.use": ["sbp"]})
     coordinator = Coordinator(processes, configs)
     run = coordinator.query("run", "submit", "run.toml")[0]["id"]

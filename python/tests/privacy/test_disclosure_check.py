@@ -157,7 +157,7 @@ def test_one_budget_per_patient_covers_a_summary_a_regression_and_dp_sgd(process
     regression = merged(summary, {"analysis": {"kind": "glm", "family": "logistic", "outcome": "ill"}})
     noise = privacy("dp_sgd", noise_multiplier=None, run_epsilon=1.0, sampling={"kind": "poisson", "rate": 0.1})
     training = merged(summary, {"analysis": None, "rounds": 2, "model.kind": "linear", "local.steps": 5})
-    for run in [summary, regression, merged(training, {"privacy": noise})]:
+    for run in [summary, regression, merged(training, {"privacy": noise, "evaluation.federated": False})]:
         assert coordinator.run(run).error is None
     history = owner(processes, "history")
     assert {entry["run"] for entry in history} == {"r-1", "r-2", "r-3"}

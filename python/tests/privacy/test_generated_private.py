@@ -102,13 +102,13 @@ def test_a_surveyed_model_warns_about_a_larger_unit(processes):
     assert "far below the model's mean" in starling(processes, "predict", model, "--data=new.csv").stderr
 
 
-def test_declarations_are_coarse_and_leave_rare_values_out(processes):
+def test_declarations_have_no_categories_and_wide_ranges(processes):
     run = generate(processes, "two")
     assert run["data"]["variables"] == {
-        "year": {"range": [1990, 2020]},
-        "net income": {"range": [0, 400_000]},
+        "year": {"range": [1900, 2100]},
+        "net income": {"range": [0, 1_000_000]},
         "smoker": {"values": ["False", "True"]},
-        "area": {"values": ["country", "town", "(rare values)"]},
+        "area": {"values": "survey"},
         "y": {"values": ["No", "Yes"], "target": True},
     }
     north = processes.folder / "visits/north.csv"
@@ -134,13 +134,74 @@ def test_a_range_that_is_100_times_too_wide_costs_little(processes):
     assert "privacy.survey" in simulate(processes, merged(widened, {"privacy.survey": False}), "--data=visits").error
 
 
-@pytest.mark.parametrize(("column", "text"), [("area", "values of `area` at"), ("y", "no usable `y`")])
-def test_the_analyst_is_warned_about_a_site_with_undeclared_codes(processes, column, text):
-    run = merged(generate(processes, "two", size=LARGE), {"rounds": 2})
+@pytest.mark.parametrize(("column", "values"), [("area", ["country", "town"]), ("y", ["No", "Yes"])])
+def test_a_run_stops_after_the_survey_if_a_site_has_undeclared_codes(processes, column, values):
+    run = merged(generate(processes, "two"), {"rounds": 2, f"data.variables.{column}.values": values})
     east = processes.folder / "visits/east.csv"
     pd.read_csv(east).assign(**{column: lambda rows: "code " + rows[column]}).to_csv(east, index=False)
-    warning = warnings(Coordinator(processes, site_configs(processes)).run(run))["data_suspect"]
-    assert text in warning and "east" in warning and "north" not in warning
+    outcome = Coordinator(processes, site_configs(processes)).run(run)
+    assert f"values of `{column}` are not among its declared values (at east)" in outcome.error
+    (ledger,) = processes.query("privacy", "ledger", "show", "visits", "--state-dir=state-north")
+    assert ledger["budget"]["remaining"] > 2.2
+
+
+@pytest.mark.parametrize("route", ["simulator", "coordinator", "peers", "trees", "masked trees", "simulated trees"])
+def test_the_survey_finds_what_the_analyst_s_table_lacks_and_no_rare_value(processes, route):
+    (processes.folder / "visits").mkdir()
+    for seed, site in enumerate(SITES):
+        rows = table(3000, "several", seed)
+        rows.loc[:9, "area"] = "Zenzi's farm"
+        if site == "north":
+            rows = rows[rows.y != "high"].replace({"area": {"town": "country"}})
+        rows.to_csv(processes.folder / f"visits/{site}.csv", index=False)
+    flags = ["--mode=decentralised"] if route == "peers" else [] if "trees" in route else ["--model=linear"]
+    generating = "init", "run", "visits/north.csv", "--dataset=visits", "--target=y", "--epsilon=3", "--sites=3"
+    processes.run("starling", *generating, *flags)
+    text = (processes.folder / "run.toml").read_text()
+    assert not any(value in text for value in ("Zenzi", "country", "middle"))
+    run = merged(tomllib.loads(text), {"analysis.count": 8} if "trees" in route else {"rounds": 5})
+    secret = {"secure.secret": processes.new_secret()} if "masked" in route else {}
+    sites = {
+        site: merged(keys, secret, {"policy.analyses": ["trees"]}) for site, keys in site_configs(processes).items()
+    }
+    if route.startswith("simulat"):
+        outcome = simulate(processes, run, "--data=visits")
+    elif route == "peers":
+        readable = {site: keys | {"model_readers": ["operator admin"]} for site, keys in sites.items()}
+        outcome = Peers(processes, readable).run(run, agree=True)
+    else:
+        outcome = Coordinator(processes, sites, merged(BUDGET)).run(run)
+        assert ("secure" in outcome.summary["spec"]) == bool(secret)
+        ledger = processes.folder / "state-south/ledger/visits.jsonl"
+        independent = json.loads(processes.run(sys.executable, ROOT / "deploy/privacy/recompute.py", ledger))
+        assert 2.8 < independent["epsilon"] <= 3.0 and independent["threshold_delta"] == pytest.approx(1e-8)
+    assert outcome.error is None, outcome.error
+    model = outcome.models[0]
+    if "trees" in route:
+        if route.startswith("simulated"):
+            trees = model.with_name("model.json")
+        else:
+            processes.run("starling", "run", "export", "visits", "--model", "--to=trees.json")
+            trees = processes.folder / "trees.json"
+        assert "town" in trees.read_text() and "Zenzi" not in trees.read_text() + model.read_text()
+        assert json.loads(model.read_text())["rows_used"] > 6500
+    else:
+        schema = metadata(model, "schema")
+        assert schema["label"]["values"] == ["high", "low", "middle"]
+        assert schema["columns"][0]["values"] == ["country", "town", "(rare values)"]
+
+
+def test_classes_that_the_noise_hides_stop_the_run_with_advice(processes):
+    table(90, "several", 0).to_csv(processes.folder / "visits.csv", index=False)
+    processes.run("starling", "init", "run", "visits.csv", "--target=y", "--epsilon=0.5")
+    run = tomllib.loads((processes.folder / "run.toml").read_text())
+    assert "list the `values` of `y`" in simulate(processes, run, "--data=visits.csv").error
+
+
+def test_the_shortest_run_of_dp_sgd_reports_the_bias_of_a_small_norm(processes):
+    run = merged(generate(processes, "two"), {"evaluation": None, "privacy.clip_norm": 0.05, "local.lr": 1.0})
+    run["data"]["variables"] = {name: run["data"]["variables"][name] for name in ("area", "y")}
+    assert "`privacy.clip_norm`" in warnings(simulate(processes, run, "--data=visits"))["biased_predictions"]
 
 
 def test_peers_run_the_generated_file_and_share_its_evaluation(processes):
@@ -191,7 +252,7 @@ def test_real_sites_pay_for_the_survey_within_the_runs_epsilon(processes):
     for ledger in "coordinator.jsonl", at_site:
         independent = processes.run(sys.executable, ROOT / "deploy/privacy/recompute.py", ledger)
         assert 2.8 < json.loads(independent)["epsilon"] <= 3.0
-    assert at_site.read_text().count("/evaluation") == 2
+    assert at_site.read_text().count("/evaluation") == 3
     assert processes.query("worker", "history", "--state-dir=state-south")[0]["epsilon"] > 1
     assert len(processes.query("worker", "results", "--state-dir=state-south")) == 1
     for file in "site.html", "site.safetensors":

@@ -189,8 +189,11 @@ def test_a_private_site_names_its_reasons_and_sends_noised_scores(processes):
         "starling", "worker", "pending", "--config=a.toml"
     )
     approve(processes, "a")
+    assert "values of `unit` are not among" in processes.wait_for_state(submitted, "failed")["reason"]
+    del run["data"]["variables"]["unit"]
+    submitted = coordinator.submit(merged(run, {"privacy.run_epsilon": 2.0}))
+    approve(processes, "a")
     assert processes.wait_for_state(submitted, "finished")["metrics"][-1]["evaluation"]["noised"]
-    assert "100 % of the cells of unit" in starling(processes, "worker", "results", submitted, "--config=a.toml").stderr
 
 
 def test_a_declared_column_that_a_site_does_not_list_is_refused_by_name(processes):

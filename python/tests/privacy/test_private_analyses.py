@@ -93,14 +93,14 @@ def write_sites(processes, unit=1.0, codes=("0", "1")):
         ({"codes": ("alive", "dead")}, "`died` are not among"),
     ],
 )
-def test_values_outside_their_declarations_are_a_warning(processes, analysis, difference, expected):
+def test_values_outside_their_declarations_are_reported(processes, analysis, difference, expected):
     write_sites(processes, **difference)
     outcome = simulate(processes, merged(SUMMARY, analysis), "--data=sites")
     output = outcome.error or str(outcome.summary["summary"]["warnings"])
     assert expected in output if expected else "another unit" not in output and outcome.error is None
 
 
-def test_an_owner_sees_the_difference_before_approving_and_the_result_warns(processes):
+def test_an_owner_sees_the_difference_before_approving_and_the_run_stops_early(processes):
     sites = write_sites(processes, unit=38.67)
     coordinator = Coordinator(processes, {name: keys | {"policy.runs": "approved"} for name, keys in sites.items()})
     run, differences = coordinator.submit(merged(SUMMARY, {"cohort.min_workers": 2})), []
@@ -110,7 +110,9 @@ def test_an_owner_sees_the_difference_before_approving_and_the_result_warns(proc
         differences.append([text.split(";")[0] for text in request["table_differences"]])
         processes.run("starling", "worker", "approve", request["id"], config)
     assert differences == [[], ["`chol`: 1500 of 1500 values are outside 100 to 450"]]
-    assert "`chol` are unreadable or outside" in str(processes.wait_for_state(run, "finished")["summary"]["warnings"])
+    assert "`chol` are unreadable or outside" in processes.wait_for_state(run, "failed")["reason"]
+    (ledger,) = processes.query("privacy", "ledger", "show", "ward", "--state-dir=state-a")
+    assert ledger["epsilon"] < 1.2
 
 
 def test_a_filter_does_not_hide_another_unit_from_the_owner(processes):
@@ -120,14 +122,14 @@ def test_a_filter_does_not_hide_another_unit_from_the_owner(processes):
     assert "1500 of 1500 values" in processes.query("worker", "pending", "--config=b.toml")[0]["table_differences"][0]
 
 
-def test_unreadable_numbers_are_a_warning_and_missing_ones_are_not(processes):
+def test_unreadable_numbers_are_reported_and_missing_ones_are_not(processes):
     sites = write_sites(processes)
     table, coordinator = pd.read_csv(processes.folder / "sites/b.csv", dtype=str), Coordinator(processes, sites)
     for cell, is_warned in ("<120", True), ("", False):
         table.loc[:500, "chol"] = cell
         table.to_csv(processes.folder / "sites/b.csv", index=False)
         outcome = coordinator.run(merged(SUMMARY, {"cohort.min_workers": 2, "privacy.run_epsilon": 1.5}))
-        assert ("`chol` are unreadable" in str(outcome.summary["summary"]["warnings"])) == is_warned
+        assert ("`chol` are unreadable" in f"{outcome.error} {outcome.summary['summary']['warnings']}") == is_warned
     assert "rows were read" not in str(simulate(processes, merged(SUMMARY, BY_REGRESSION), "--data=sites").summary)
 
 

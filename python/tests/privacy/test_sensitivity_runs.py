@@ -30,7 +30,7 @@ def patients(name):
 def start(processes, compare_incomplete_rows=False, **counts):
     (processes.folder / "all").mkdir()
     policy = {"analyses": ["glm", "describe"], "expressions": True, "site_variable": True}
-    policy["compare_incomplete_rows"] = compare_incomplete_rows
+    policy |= {"compare_incomplete_rows": compare_incomplete_rows, "pool_levels": True}
     shared = {"policy": policy, "secure.secret": processes.new_secret()}
     for name in counts:
         patients(name).to_csv(processes.folder / f"all/{name}.csv", index=False)

@@ -84,9 +84,10 @@ def test_a_level_or_a_missing_count_that_differs_by_a_few_rows_is_hidden(process
     assert found == [False, False, True, True, False]
 
 
-def test_pooled_counts_cover_levels(processes):
-    coordinator = start(processes, "abc", counts="pooled-across-runs")
-    assert not any(hides(coordinator, run(MODEL, without, "abc")) for without in [None, "two"])
+@pytest.mark.parametrize("pool_levels", [True, False])
+def test_levels_are_pooled_only_if_the_owners_allow_it(processes, pool_levels):
+    coordinator = start(processes, "abc", counts="pooled-across-runs", pool_levels=pool_levels)
+    assert [hides(coordinator, run(MODEL, without, "abc")) for without in [None, "two"]] == [False, not pool_levels]
 
 
 def test_levels_count_people_and_survive_a_restart(processes):

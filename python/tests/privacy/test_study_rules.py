@@ -214,3 +214,60 @@ def test_masked_training_sends_no_sums_without_masks_and_finds_the_same_schema(p
         return metadata["schema"]
 
     assert schema(masked) == schema(coordinator.run(plain))
+
+
+def one_old_transplant():
+    return {site: with_transplants(patients(site), [50] * 10 + [87] * (site == "a")) for site in "abc"}
+
+
+@pytest.mark.parametrize("first", ["groups", "cohort", "model"])
+def test_one_patient_is_hidden_if_two_results_name_the_same_rows_differently(processes, first):
+    tables = one_old_transplant()
+    for rows in tables.values():
+        rows.loc[(rows.index % 5 == 1) & (rows.age < 87), "crp"] = None
+    summary = {"kind": "describe", "columns": ["crp"]}
+    earlier = {
+        "groups": summary | {"by": "ward"},
+        "cohort": summary | {"where": ["ward = 'transplant'"]},
+        "model": BY_WARD,
+    }
+    term = "tx" if first == "model" else "ward"
+    later = {"kind": "glm", "family": "linear", "formula": f"crp ~ {term}"}
+    derive = {"derive": {"tx": "ward = 'transplant'"}} if first == "model" else {}
+    coordinator = consortium(processes, tables)
+    exported(coordinator.run(study({"first": earlier[first]})))
+    report = exported(coordinator.run(study({"model": later}, "age < 80", **derive)))
+    assert not {"tx = yes", "ward = transplant"} & set(shown(report, "model"))
+    assert first == "model" or "ward = medical" in shown(report, "model")
+
+
+def test_a_cohort_that_is_a_group_of_a_run_with_another_site_is_hidden(processes):
+    tables = {site: with_transplants(patients(site), [50] * (1 if site == "d" else 10)) for site in "abcd"}
+    coordinator, summary = consortium(processes, tables), {"kind": "describe", "columns": ["crp"]}
+    exported(coordinator.run(study({"table": summary | {"by": "ward"}}, sites="abcd")))
+    report = exported(coordinator.run(study({"table": summary}, "ward = 'transplant'")))
+    assert not isinstance(report["tables"]["table.summary"][0]["mean"], float)
+
+
+def test_left_out_rows_do_not_return_when_a_column_is_removed(processes):
+    tables = {site: patients(site, int(site == "a")) for site in "abc"}
+    coordinator = consortium(processes, tables)
+    assert LEFT_OUT in str(exported(coordinator.run(study({"table": TABLE, "primary": PRIMARY}))))
+    tables["a"].drop(columns="ward").to_csv(processes.folder / "sites/a.csv", index=False)
+    assert coordinator.run(study({"table": TABLE})).error
+    assert "has lost the column `ward`" in processes.log("a")
+
+
+def test_a_refusal_for_a_missing_value_names_its_column(processes):
+    coordinator = consortium(processes, {site: patients(site, int(site == "a")) for site in "abc"})
+    exported(coordinator.run(study({"table": TABLE})))
+    error = coordinator.run(study({"primary": PRIMARY})).error
+    assert "`weight` is missing" in error and "missing values cause this" in error
+
+
+@pytest.mark.parametrize("rows", [3, 8])
+def test_a_small_centre_gets_a_file(processes, rows):
+    patients("a")[:rows].to_csv(processes.folder / "small.csv", index=False)
+    done = starling(processes, "init", "site", "small.csv", "--target=arm", "--preset=consortium")
+    assert done.returncode == 0 and "too small for training" in done.stdout + done.stderr, done
+    assert starling(processes, "init", "site", "small.csv", "--target=armm", "--force").returncode

@@ -265,7 +265,7 @@ fn check_inputs(config: &Config, policy: &SitePolicy, plan: &RunPlan) -> Result<
 }
 
 /// Refuses a declared input that `use` does not list. Schema negotiation would only report that the site lacks it.
-fn check_declared_inputs(source: &data::DataSource, plan: &RunPlan) -> Result<(), data::DataError> {
+fn check_declared_inputs(source: &data::DataSource, plan: &RunSpec) -> Result<(), data::DataError> {
     let has_list = matches!(source, data::DataSource::Table(table) if !table.keys.only.is_empty());
     if !has_list || plan.data.schema.is_some() {
         return Ok(());
@@ -365,7 +365,10 @@ fn check_analysed_columns(config: &Config, spec: &RunSpec, study: &Study) -> Res
     let names = study.named_columns().into_iter().chain(agreed.iter().map(|column| column.name.as_str()));
     source
         .for_run(spec, Some(config.name.as_str()))
-        .and_then(|source| data::AnalysisTables::check_names(&source, names))
+        .and_then(|source| {
+            data::AnalysisTables::check_names(&source, names)
+                .and_then(|()| check_declared_inputs(&source, spec))
+        })
         .map_err(|error| JobRefusal::new(DeclineReason::Data, error))
 }
 

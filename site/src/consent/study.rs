@@ -84,8 +84,10 @@ pub(super) fn risks(policy: &SitePolicy, spec: &RunSpec, wording: Wording) -> Ve
         ),
         (
             policy.counts == analyses::disclosure::CountScope::PooledAcrossRuns && pipeline.is_analysis() && pipeline.is_masked() && !pipeline.is_private(),
-            "Masked counts of the people by which this run differs from earlier ones, and flags for rare levels. Only the sites can read their totals."
-                .to_owned(),
+            format!(
+                "Masked counts of the people by which this run differs from earlier ones{}. Only the sites can read their totals.",
+                if policy.pool_levels { ", also in each level, and flags for rare levels" } else { "" }
+            ),
         ),
     ];
     lines.into_iter().filter(|(applies, _)| *applies).map(|(_, line)| line).collect()

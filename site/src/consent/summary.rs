@@ -321,6 +321,9 @@ fn sends(config: &Config, spec: &RunSpec, cost: Option<Vec<String>>, wording: Wo
     if !spec::survey::ranges(spec).is_empty() {
         lines.push("Statistics, with noise: each column's number of values, and each number's mean and spread. The run's ε includes them.".to_owned());
     }
+    if spec::surveyed_values::is_needed(spec) {
+        lines.push("Statistics, with noise: the values that many people have in each category, and their counts. The run's ε and δ include them.".to_owned());
+    }
     let is_compared =
         if spec.pipeline().is_analysis() { !spec.pipeline().is_private() } else { is_described };
     if is_compared && crate::facts::sends_profiles(config) {

@@ -94,7 +94,7 @@ impl ResultRecorder {
         let history = (self.history)();
         let is_same = |known: &SiteRun| {
             let trains_alike = |mut old: RunSpec| {
-                // A survey of scales replaces the schema within one run.
+                // A survey replaces the schema within one run.
                 if spec::survey::is_pending(&old) {
                     old.data.schema.clone_from(&spec.data.schema);
                 }
@@ -136,7 +136,10 @@ impl ResultRecorder {
             files::remove_partial(&folder)
         };
         create().map_err(ResultsError::io(&folder))?;
-        self.save(&SiteRun { state: SiteRunState::Unfinished, spec: spec.to_json(), ..record })
+        // A survey of values changes the model's length.
+        let parameters =
+            if spec::surveyed_values::is_needed(spec) { length as u64 } else { record.parameters };
+        self.save(&SiteRun { state: SiteRunState::Unfinished, spec: spec.to_json(), parameters, ..record })
     }
 
     /// Renames the results of an earlier run with the same id. A new coordinator numbers its runs from 1 again.

@@ -1,7 +1,7 @@
 //! Derives the `[data.variables]` of a private run from a local table.
 //!
-//! The run's ε does not cover these values, so none may describe a few people. A range has round ends far beyond the
-//! values that many people reach, and a category is declared only if many people have it.
+//! The run's ε does not cover them, so they have only names, types and orders of magnitude. The run's survey finds the
+//! categories and the scales.
 
 use super::inspect::{Inspection, unreadable};
 use crate::inputs::column_list::ColumnList;
@@ -9,15 +9,13 @@ use causes::CommandError;
 use data::{BatchInputs, ColumnType, DataSource, Dataset, decode_target, group_by_person};
 use spec::{
     DataSpec,
-    schema::{Column, ColumnKind, POOLED_VALUE, Schema, SchemaContent, TableSchema, parse_bool},
+    schema::{Column, ColumnKind, Schema, SchemaContent, TableSchema, parse_bool},
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use toml::{Table, Value};
 
-/// The fewest people behind a category, or beyond the value from which the end of a range is derived.
+/// The fewest people beyond the value from which the end of a range is derived.
 const MANY: usize = 10;
-/// An input's category needs one person in this many. A rarer one adds more noise than it explains.
-const RAREST: usize = 200;
 
 /// The columns of a private run.
 pub(super) struct Declarations {
@@ -47,8 +45,7 @@ impl Declarations {
         let yes_no = |name: &str| words.get(name).map_or(&codes[..], Vec::as_slice);
         let (mut variables, mut notes, mut first) = (Vec::new(), Vec::new(), 0);
         for Column { name, kind } in &table.columns {
-            let cell =
-                |row: usize| decode(kind, &rows.inputs[row * table.dimension() + first..][..kind.inputs()]);
+            let cell = |row: usize| decode(kind, rows.inputs[row * table.dimension() + first]);
             let decision = list.columns.iter().find(|column| column.facts.name == *name);
             let declared = match decision.and_then(|column| column.left_out.clone()) {
                 Some(reason) => Err(reason),
@@ -65,7 +62,7 @@ impl Declarations {
             ColumnKind::Number { mean, std, .. } => {
                 Some(mean + std * f64::from(decode_target(rows.labels[row])))
             }
-            _ => Some(f64::from(rows.labels[row])),
+            _ => None,
         };
         let refusal =
             |why: String| CommandError::usage(format!("--epsilon: {why}; use a table with more rows"));
@@ -75,26 +72,15 @@ impl Declarations {
         if variables.is_empty() {
             return Err(refusal(format!("no input can be declared ({})", notes.join("; "))));
         }
-        let rare = target
-            .get("values")
-            .and_then(Value::as_array)
-            .map_or(0, |kept| table.classes().len() - kept.len());
-        notes.extend((rare > 0).then(|| {
-            format!("warning: {rare} of the classes of `{name}` have fewer than {MANY} people, so the run ignores their rows")
-        }));
         variables.push((name.clone(), target));
         Ok(Self { variables, people: rows.people.len(), notes })
     }
 }
 
-/// Returns a column's number, or the index of its category.
-fn decode(kind: &ColumnKind, inputs: &[f32]) -> Option<f64> {
-    let first = f64::from(inputs[0]);
-    match kind {
-        ColumnKind::Number { mean, std, .. } => (first != 0.0).then_some(mean + std * first),
-        ColumnKind::YesNo {} => (first.fract() == 0.0).then_some(first),
-        ColumnKind::Category { .. } => inputs.iter().position(|input| *input > 0.0).map(|index| index as f64),
-    }
+/// Returns the value of a numeric column.
+fn decode(kind: &ColumnKind, input: f32) -> Option<f64> {
+    let ColumnKind::Number { mean, std, .. } = kind else { return None };
+    (input != 0.0).then_some(mean + std * f64::from(input))
 }
 
 /// Returns the words for no and yes of each such column that has only one pair.
@@ -142,43 +128,23 @@ impl EncodedRows {
         yes_no: &[String],
         is_target: bool,
     ) -> Result<Table, String> {
-        let names = match kind {
-            ColumnKind::Number { unit, .. } => {
-                let common = self
-                    .common_range(cell)
-                    .ok_or(format!("fewer than {MANY} people differ from the others"))?;
-                let (low, high) = (common[0].round(), common[1].round());
-                let has_two_codes = (high - low - 1.0).abs() < 0.5
-                    && (0..self.labels.len())
-                        .filter_map(cell)
-                        .all(|x| (x - low).abs().min((x - high).abs()) < 1e-3);
-                let mut declaration = if has_two_codes && !is_target && unit.is_none() {
-                    Table::from_iter([("values".to_owned(), numbers([low, high]))])
-                } else {
-                    Table::from_iter([("range".to_owned(), numbers(coarse_range(common)))])
-                };
-                declaration.extend(unit.clone().map(|unit| ("unit".to_owned(), unit.into())));
-                return Ok(declaration);
-            }
-            ColumnKind::YesNo {} => yes_no,
-            ColumnKind::Category { values } => values,
+        let entry = |key: &str, value: Value| Table::from_iter([(key.to_owned(), value)]);
+        let unit = match kind {
+            ColumnKind::Number { unit, .. } => unit,
+            ColumnKind::YesNo {} => return Ok(entry("values", yes_no.to_vec().into())),
+            ColumnKind::Category { .. } => return Ok(entry("values", "survey".into())),
         };
-        let mut counts = vec![0; names.len()];
-        for rows in &self.people {
-            let own: BTreeSet<_> = rows.iter().filter_map(|row| Some(cell(*row)? as usize)).collect();
-            for index in own {
-                counts[index] += 1;
-            }
+        let common =
+            self.common_range(cell).ok_or(format!("fewer than {MANY} people differ from the others"))?;
+        let (low, high) = (common[0].round(), common[1].round());
+        let has_two_codes = (high - low - 1.0).abs() < 0.5
+            && (0..self.labels.len()).filter_map(cell).all(|x| (x - low).abs().min((x - high).abs()) < 1e-3);
+        if has_two_codes && !is_target && unit.is_none() {
+            return Ok(entry("values", "survey".into()));
         }
-        let least = if is_target || names.len() == 2 { MANY } else { MANY.max(self.people.len() / RAREST) };
-        let is_common = |(name, people): &(&String, usize)| *people >= least && *name != POOLED_VALUE;
-        let mut values: Vec<&str> =
-            names.iter().zip(counts).filter(is_common).map(|(name, _)| name.as_str()).collect();
-        if values.len() < 2 {
-            return Err(format!("fewer than two of its values have {least} people"));
-        }
-        values.extend((values.len() < names.len() && !is_target).then_some(POOLED_VALUE));
-        Ok(Table::from_iter([("values".to_owned(), values.into())]))
+        let mut declaration = entry("range", numbers(wide_range(common)));
+        declaration.extend(unit.clone().map(|unit| ("unit".to_owned(), unit.into())));
+        Ok(declaration)
     }
 
     /// Returns the values at or beyond which [`MANY`] people are, if they differ.
@@ -194,19 +160,19 @@ impl EncodedRows {
     }
 }
 
-/// Widens a range to multiples of a round step that is at least as large as the range. One without negative values gets none.
-fn coarse_range([low, high]: [f64; 2]) -> [f64; 2] {
-    let (span, exponent) = (high - low, (high - low).log10().floor() as i32);
+/// Widens a range to multiples of a power of ten that is 5 to 50 times as large, which leaves room for other sites' values.
+/// One without negative values gets none.
+fn wide_range([low, high]: [f64; 2]) -> [f64; 2] {
     // Encoding has rounded the values, which must not move an end to the next step.
-    let error = 1e-4 * span;
-    let digit = [1.0, 2.0, 5.0]
-        .into_iter()
-        .find(|digit| digit * 10_f64.powi(exponent) >= span - error)
-        .unwrap_or(10.0);
-    let step = digit * 10_f64.powi(exponent);
-    let end = |steps: f64| format!("{}e{exponent}", steps * digit).parse().unwrap_or(steps * step);
-    let lowest = ((low - span / 2.0 + error) / step).floor();
-    [end(if low > -error { lowest.max(0.0) } else { lowest }), end(((high + span - error) / step).ceil())]
+    let (span, error) = (high - low, 1e-4 * (high - low));
+    let exponent = (5.0 * (span - error)).log10().ceil() as i32;
+    let step = 10_f64.powi(exponent);
+    let end = |steps: f64| format!("{steps}e{exponent}").parse().unwrap_or(steps * step);
+    let lowest = ((low - 3.0 * (span - error)) / step).floor();
+    [
+        end(if low > -error { lowest.max(0.0) } else { lowest }),
+        end(((high + 3.0 * (span - error)) / step).ceil()),
+    ]
 }
 
 fn numbers(values: [f64; 2]) -> Value {
@@ -218,18 +184,18 @@ fn numbers(values: [f64; 2]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::coarse_range;
+    use super::wide_range;
 
     #[test]
     fn a_range_has_round_ends_beyond_the_values() {
         for (common, expected) in [
-            ([19.0, 88.0], [0.0, 200.0]),
-            ([-1e-7, 40.000_001], [0.0, 100.0]),
-            ([1997.0, 2004.0], [1990.0, 2020.0]),
-            ([-3.1, 0.4], [-5.0, 5.0]),
-            ([0.011, 0.029], [0.0, 0.06]),
+            ([19.0, 88.0], [0.0, 1000.0]),
+            ([-1e-7, 40.000_001], [0.0, 1000.0]),
+            ([1997.0, 2004.0], [1900.0, 2100.0]),
+            ([-3.1, 0.4], [-100.0, 100.0]),
+            ([0.011, 0.029], [0.0, 0.1]),
         ] {
-            assert_eq!(coarse_range(common).map(f64::to_bits), expected.map(f64::to_bits), "{common:?}");
+            assert_eq!(wide_range(common).map(f64::to_bits), expected.map(f64::to_bits), "{common:?}");
         }
     }
 }

@@ -10,7 +10,7 @@ use data::{ColumnType, DataError, DataInfo, DataSource, Dataset, TrainTestSplit}
 use spec::{
     DataSpec, PredictionTarget,
     aliases::CONFIGURATION,
-    schema::{ImageSize, Schema, SchemaContent},
+    schema::{ImageSize, Schema, SchemaContent, is_same_name},
 };
 
 /// The side in pixels to which large or unequal images are scaled. The first dense layer grows with its square.
@@ -18,6 +18,9 @@ const IMAGE_SIDE: u16 = 64;
 
 /// The most whole numbers in a target that could just as well be class codes.
 const MOST_CLASSES: usize = 50;
+
+/// A table with fewer rows may have no class or input with enough people to describe it.
+const SMALL_CENTRE: usize = 20;
 
 /// What reading a data set has shown.
 pub(super) struct Inspection {
@@ -28,6 +31,8 @@ pub(super) struct Inspection {
     pub(super) info: DataInfo,
     /// The column that is predicted, for a table.
     pub(super) target: Option<String>,
+    /// The input columns of a table.
+    pub(super) inputs: Vec<String>,
     /// The columns of a table that seem to identify records.
     pub(super) identifiers: Vec<String>,
     /// The side in pixels to which images must be scaled.
@@ -96,6 +101,7 @@ impl Inspection {
             texts.label
         );
         Ok(Self {
+            inputs: Vec::new(),
             name: args.dataset.as_ref().map_or_else(|| dataset_name(&name), ToString::to_string),
             source: DataSource::Table(table),
             info: DataInfo::Features { dimension: 1, classes: classes.len() },
@@ -142,12 +148,36 @@ impl Inspection {
         if table.keys.label.is_some() {
             return Self::new(args, None);
         }
+        Self::from_survey(&name, source.clone(), table)
+    }
+
+    /// Like [`Self::new`] for a site. A small centre cannot train, but can take part in analyses with pooled counts.
+    pub(super) fn for_site(args: &SharedArgs) -> Result<Self, CommandError> {
+        Self::new(args, None).or_else(|error| {
+            let (name, source) = detect(args)?;
+            let DataSource::Table(table) = &source else { return Err(error) };
+            let has_label = |list: ColumnList| {
+                let is_listed = |label: &String| list.columns.iter().any(|it| is_same_name(&it.facts.name, label));
+                table.keys.label.as_ref().is_none_or(is_listed)
+            };
+            let small = Self::from_survey(&name, source.clone(), table).ok();
+            let small = small.filter(|data| data.examples < SMALL_CENTRE && ColumnList::new(&source).is_ok_and(has_label));
+            let mut data = small.ok_or(error)?;
+            let text = "the table is too small for training, but can take part in masked analyses with pooled counts";
+            data.notes.push(Note::remark(text));
+            let name = args.dataset.as_ref().map_or(data.name, ToString::to_string);
+            Ok(Self { name, target: table.keys.label.clone(), is_target_open: table.keys.label.is_none(), ..data })
+        })
+    }
+
+    fn from_survey(name: &str, source: DataSource, table: &data::TableSource) -> Result<Self, CommandError> {
         let data::table::diagnostics::survey::TableSurvey { rows, columns, identifiers, notes, .. } =
             data::table::diagnostics::survey::survey(table).map_err(|error| unreadable(&error))?;
         Ok(Self {
-            name: dataset_name(&name),
+            name: dataset_name(name),
             info: DataInfo::Quantity { dimension: columns },
             target: None,
+            inputs: Vec::new(),
             identifiers,
             size: None,
             examples: rows,
@@ -206,6 +236,10 @@ impl Inspection {
             bits,
             info: train.info().clone(),
             target: table.and(train.schema()).map(Schema::predicts).map(str::to_owned),
+            inputs: match train.schema().map(Schema::content) {
+                Some(SchemaContent::Table(table)) => table.columns.iter().map(|it| it.name.clone()).collect(),
+                _ => Vec::new(),
+            },
             identifiers: identifiers.map_err(|error| unreadable(&error))?.unwrap_or_default(),
             size,
             examples: train.len(),

@@ -13,8 +13,8 @@ const ROUNDS: u32 = 100;
 const ENOUGH: f64 = 12_000.0;
 /// From this many people, δ is ten times smaller, so that it stays well below one over their number.
 const LARGE: usize = 16_384;
-const NOT_COVERED: &str = "ε does not cover the ranges and categories in [data.variables], which come from the local file; \
-                           replace any that are not public knowledge";
+const NOT_COVERED: &str = "ε does not cover the names, types and orders of magnitude in [data.variables], which come from the local file";
+const SURVEYED: &str = "# \"survey\" finds the frequent values with noise. To keep rare ones too, list the values of your codebook.\n";
 
 /// What differs from an ordinary run file.
 pub(super) struct PrivateRun {
@@ -41,9 +41,11 @@ impl PrivateRun {
         };
         let Declarations { mut variables, people, mut notes } = Declarations::new(data)?;
         let (columns, people) = (variables.len() as f64, 1 << people.ilog2());
-        // The survey also checks categories, but is the default only with a number.
+        let finds_values = variables.iter().any(|(_, it)| it.get("values").is_some_and(Value::is_str));
+        // The key also selects the default evaluation, but is the default only if there is something to survey.
         let has_number = variables.iter().any(|(_, declaration)| declaration.contains_key("range"));
-        let survey = if has_number || model == ModelChoice::Trees { "" } else { "survey = true\n" };
+        let survey =
+            if has_number || finds_values || model == ModelChoice::Trees { "" } else { "survey = true\n" };
         let guarantee = format!(
             "\n[privacy]\nrun_epsilon = {epsilon:?}  # the cost of this run at each site, with its survey and evaluation\n\
              delta = {}\n{survey}",
@@ -58,14 +60,14 @@ impl PrivateRun {
             let settings = Descent::new(model, is_number, columns, people as f64 * epsilon);
             (format!("rounds = {ROUNDS}\n"), settings.sections(model, &guarantee))
         };
-        let line = |(name, declaration): (String, _)| entry(&key(&name), Value::Table(declaration));
+        let line = |(name, declaration): (String, _)| entry(&column_key(&name), Value::Table(declaration));
         let variables: String = variables.into_iter().map(line).collect();
         let held_out = if model == ModelChoice::Trees {
             "held_out = \"content\"  # the rows of the evaluation\n"
         } else {
             ""
         };
-        let comment = NOT_COVERED.replace("; r", ".\n# R");
+        let hint = if finds_values { SURVEYED } else { "" };
         notes.push(NOT_COVERED.to_owned());
         if epsilon > crate::inputs::site_file::PRESET_EPSILON {
             notes.push(format!(
@@ -76,7 +78,7 @@ impl PrivateRun {
         }
         Ok(Self {
             rounds,
-            sections: format!("{held_out}\n# {comment}.\n[data.variables]\n{variables}{method}"),
+            sections: format!("{held_out}\n# {NOT_COVERED}.\n{hint}[data.variables]\n{variables}{method}"),
             notes,
         })
     }
@@ -87,7 +89,7 @@ fn one_line(name: &str) -> String {
     name.replace(|c: char| c.is_control() && c.is_whitespace(), " ")
 }
 
-fn key(name: &str) -> String {
+pub(super) fn column_key(name: &str) -> String {
     let line = toml::Table::from_iter([(one_line(name), 0.into())]).to_string();
     line.trim_end().trim_end_matches(" = 0").to_owned()
 }

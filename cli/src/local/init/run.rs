@@ -6,10 +6,11 @@
 
 use super::{
     Draft, SharedArgs, entry, flag,
-    inspect::Inspection,
+    inspect::{Inspection, unreadable},
     path_argument, peer_run, pretrained,
-    private_run::{PrivateRun, parse_epsilon},
+    private_run::{PrivateRun, column_key, parse_epsilon},
 };
+use crate::inputs::column_list::ColumnList;
 use crate::local::{
     demo::{DemoDefaults, defaults},
     simulate::DEFAULT_FOLDER,
@@ -29,6 +30,8 @@ const SECURE_SITES: usize = 3;
 /// The fewest training rows of a medium and of a large table.
 const MEDIUM: usize = 500;
 const LARGE: usize = 20_000;
+/// A wider table has measurements of one kind, which a preset lists at every site or at none.
+const MOST_NAMED_INPUTS: usize = 100;
 const TREES: &str =
     "count = 300\nearly_stopping = 20  # keeps the trees with the lowest held-out loss\nbins = 255\n";
 
@@ -47,9 +50,9 @@ pub(super) enum ModelChoice {
 
 /// Writes a run file that trains a model on a data set.
 ///
-/// The file names the data set and the target column. It holds no values, class names or statistics, because the sites
-/// negotiate those when the run starts. With --epsilon, it declares coarse ranges and common categories instead. The run
-/// of a pretrained model lists its classes.
+/// The file names the data set and its columns. It holds no values, class names or statistics, because the sites
+/// negotiate those when the run starts. With --epsilon, it declares wide ranges, and the run's survey finds the
+/// categories. The run of a pretrained model lists its classes.
 ///
 /// JSON fields: file, dataset, task, target, identifiers, summary, notes, next (commands).
 #[derive(Debug, clap::Args)]
@@ -271,6 +274,7 @@ fn ordinary_run(model: ModelChoice, data: &Inspection) -> Result<(String, String
             // On smaller tables, deeper trees overfit.
             let depth = if data.examples >= LARGE { "depth = 6\n" } else { "" };
             source.push("held_out = \"content\"  # every model is scored on the same rows\n".to_owned());
+            source.push(variables(data, None)?);
             let outcome = entry("outcome", &**target);
             (String::new(), format!("\n[analysis]\nkind = \"trees\"\n{outcome}{TREES}{depth}"))
         }
@@ -278,14 +282,30 @@ fn ordinary_run(model: ModelChoice, data: &Inspection) -> Result<(String, String
             return Err(CommandError::usage("--model trees needs a table; leave the flag out"));
         }
         (_, target) => {
-            let declaration = Table::from_iter([("target".to_owned(), true.into())]);
-            source.extend(
-                target.clone().map(|name| entry("variables", Table::from_iter([(name, declaration.into())]))),
-            );
+            source.push(variables(data, target.as_deref())?);
             training(model, data)?
         }
     };
     Ok((rounds, source.concat() + &method))
+}
+
+/// Returns `[data.variables]` with the inputs that a preset would list. A site whose own list lacks one then says so before any
+/// approval, instead of removing the column from all sites' model.
+fn variables(data: &Inspection, target: Option<&str>) -> Result<String, CommandError> {
+    let mut lines = String::new();
+    if (1..=MOST_NAMED_INPUTS).contains(&data.inputs.len()) {
+        let list = ColumnList::new(&data.source).map_err(|error| unreadable(&error))?;
+        let inputs = list.listed().filter(|name| data.inputs.iter().any(|input| input == name));
+        lines.extend(inputs.map(|name| entry(&column_key(name), Table::new())));
+    }
+    lines.extend(
+        target.map(|name| entry(&column_key(name), Table::from_iter([("target".to_owned(), true.into())]))),
+    );
+    Ok(if lines.is_empty() {
+        lines
+    } else {
+        format!("\n[data.variables]  # every site must offer these columns\n{lines}")
+    })
 }
 
 /// Returns the `rounds` key, and the sections about the model, its training and its evaluation.

@@ -76,7 +76,7 @@ pub(super) fn main(args: &InitSiteArgs) -> Result<(), CommandError> {
         if terms.is_some() {
             Inspection::without_target(&args.shared)
         } else {
-            Inspection::new(&args.shared, None)
+            Inspection::for_site(&args.shared)
         }
     })?;
     if let Some(name) = args.shared.dataset.as_ref().or(terms.map(|terms| &terms.dataset)) {

@@ -1,7 +1,10 @@
 //! Collects every figure that one run computes from one site's rows.
 
 use super::{
-    AnalysedPart, Figure, RowSelection, SiteLimits, cells::Layout, figure::FigureKind, row_set::SelectedRows,
+    AnalysedPart, Figure, RowSelection, SiteLimits,
+    cells::Layout,
+    figure::FigureKind,
+    row_set::{RowSet, SelectedRows},
     selection::SelectedTable,
 };
 use crate::{
@@ -27,6 +30,8 @@ pub struct Audit {
     pub(super) positions: Vec<usize>,
     /// Whether each row of the table lacks a value that the run reads.
     pub(super) is_incomplete: Vec<bool>,
+    /// The name of each column that the run reads, with the rows that lack a value in it.
+    missing: Vec<(String, RowSet)>,
     /// The positions of the rows that the site leaves out of every result.
     pub(super) left_out: Vec<usize>,
     parts: Vec<AnalysedPart>,
@@ -154,12 +159,16 @@ impl Audit {
                 group: None,
             });
         }
+        let missing = |(column, values): (&Column, &Values)| {
+            (column.name.clone(), table.set(&|row| values.get(row).is_nan()))
+        };
         let RowSelection { is_kept, people, left_out, .. } = table.selection;
         Self {
             people: people.clone(),
             table_rows: is_kept.len(),
             positions: table.positions.clone(),
             is_incomplete: table.incomplete_rows(),
+            missing: table.columns.iter().zip(table.values).map(missing).collect(),
             left_out: left_out.iter().copied().collect(),
             ..self
         }
@@ -171,6 +180,14 @@ impl Audit {
         let broken =
             figures.filter(|figure| limits.check(figure).is_err()).map(|figure| figure.few_rows.clone());
         broken.filter(|rows| !rows.is_empty() && rows.iter().all(|&row| self.is_incomplete[row])).collect()
+    }
+
+    /// Names a column in which all of these rows lack a value, for a refusal.
+    pub(super) fn incomplete_columns(&self, rows: &RowSet) -> String {
+        let lacks_all =
+            |missing: &RowSet| !rows.is_empty() && rows.members().all(|row| missing.contains(row));
+        let first = self.missing.iter().find(|(_, missing)| lacks_all(missing));
+        first.map_or_default(|(name, _)| format!(", where `{name}` is missing"))
     }
 
     /// Returns whether any analysis uses each row of the table.

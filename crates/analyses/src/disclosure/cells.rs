@@ -31,6 +31,8 @@ pub(super) struct Layout {
     pub(super) has_histograms: bool,
     /// The column of its groups.
     pub(super) by: Option<usize>,
+    /// The column that a model predicts.
+    pub(super) outcome: Option<usize>,
     /// The text of its own `where`.
     pub(super) filters: String,
 }
@@ -51,6 +53,7 @@ impl Layout {
             form,
             has_histograms: matches!(analysis.settings(), Some(crate::AnalysisSettings::Describe(summary)) if summary.bins > 0),
             by: by.filter(|&by| has_groups && !context.columns[by].levels().is_empty()),
+            outcome: analysis.method.outcome().and_then(|name| context.find("outcome", name).ok()),
             filters: analysis.filters().join("\n"),
         }
     }
@@ -103,7 +106,7 @@ pub(super) struct Cells {
     /// Identifies each cell in every run, because codes depend on the run's schema. The values vary fastest.
     pub(super) keys: Vec<u64>,
     /// The index in `keys` of each kept row that the analysis counts.
-    of_row: Vec<Option<u32>>,
+    pub(super) of_row: Vec<Option<u32>>,
 }
 
 /// The sizes of the cells that have rows.
@@ -119,7 +122,7 @@ impl CellCounts {
 }
 
 impl AnalysedRun<'_> {
-    fn column_key(&self, column: usize) -> u64 {
+    pub(super) fn column_key(&self, column: usize) -> u64 {
         let name = &self.columns[column].name;
         let definition = self.derived.iter().find(|(own, _)| same_name(own, name));
         let name = name.to_lowercase();

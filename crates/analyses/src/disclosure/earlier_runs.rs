@@ -213,11 +213,23 @@ impl RunComparison {
     }
 }
 
-/// Explains a pooled difference that is too small. It holds no count.
-pub fn pooled_difference_refusal(run: &str, minimum: u64, unit: &str) -> String {
+/// Explains a pooled difference in `what` that is too small. It holds no count.
+pub fn pooled_difference_refusal(
+    what: &str,
+    run: &str,
+    minimum: u64,
+    unit: &str,
+    by_missing_values: bool,
+) -> String {
+    let advice = if by_missing_values {
+        "missing values cause this, and that run has already used the incomplete rows. Use columns without so few missing \
+         values, or replace those values in `data.derive`"
+    } else {
+        "use the earlier definition, or one that differs more"
+    };
     format!(
-        "this analysis and the earlier run `{run}` differ by fewer than {minimum} {unit} at all sites together, and \
-         comparing the results would reveal them (`policy.min_records`): use the earlier definition, or one that differs more"
+        "this analysis and the earlier run `{run}` differ by fewer than {minimum} {unit} at all sites together in {what}, and \
+         comparing the results would reveal them (`policy.min_records`): {advice}"
     )
 }
 

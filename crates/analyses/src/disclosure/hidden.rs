@@ -23,7 +23,7 @@ use crate::{
 const LABELS: [&str; 6] = ["time", "df", "degrees_of_freedom", "value", "reference", "sites"];
 const LEFT_OUT: &str = "One or more sites have left a few incomplete rows out of all results, because comparing results with and \
                         without them would reveal those people. The owners have a list of the rows.";
-const OTHER_SITES: &str = "An earlier run had other sites. Unless all sites set `policy.counts = \"pooled-across-runs\"`, every \
+const OTHER_SITES: &str = "An earlier run had other sites. Unless all sites set `policy.counts = \"pooled-across-runs\"` and `pool_levels`, every \
                            count and level that both results show is then hidden.";
 
 /// The flags of one run, at one site or over all sites.

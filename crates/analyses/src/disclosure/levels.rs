@@ -17,6 +17,7 @@ use super::{
     cells::{CellCounts, CellValue, Cells, ResultForm, ShownColumn},
     hidden::HiddenCells,
     is_small,
+    summed_cells::SummedCell,
 };
 use crate::{Column, Columns};
 
@@ -26,8 +27,11 @@ const REMEMBERED_ROWS: usize = 1 << 26;
 const REMEMBERED_CELLS: usize = 1 << 18;
 /// Two analyses that differ by fewer than this many times the minimum rarely have a level without a small difference.
 const FEW_MINIMUMS: u64 = 4;
-/// Unless a run would be refused, a site leaves out at most one in this many rows.
-pub const ROWS_PER_LEFT_OUT: usize = 50;
+/// To avoid hidden cells, a site leaves out at most one in this many rows.
+const ROWS_PER_LEFT_OUT: usize = 20;
+
+/// The fewest levels that a model hides. It also gives the variance between its levels, which is a second equation for them.
+const HIDDEN_TERMS: usize = 3;
 
 /// The present run at one site.
 #[derive(Debug)]
@@ -68,6 +72,9 @@ struct Entry {
     /// The results with these rows and cells. An earlier release has stored none.
     #[serde(default)]
     releases: Vec<Release>,
+    /// The sets of rows whose sums the result gives. An earlier release has stored none.
+    #[serde(default)]
+    sums: Vec<SummedCell>,
 }
 
 /// One result of an [`Entry`]. Its sets hold [`Cells::unique_key`].
@@ -92,6 +99,10 @@ struct ScarceCells {
 }
 
 impl Release {
+    fn can_pool(&self, other: &Self) -> bool {
+        (!other.sites.is_empty() || other.run == self.run) && !(self.exposes_site && other.exposes_site)
+    }
+
     /// Returns the gap that the sites cause which only this result has.
     fn gap_of_own_sites(&self, other: &Self, cell: u64) -> Gap {
         match &self.scarce {
@@ -127,6 +138,8 @@ struct Comparer<'a> {
     run: &'a AnalysedRun<'a>,
     limits: &'a SiteLimits,
     table: Option<&'a mut CountTable>,
+    /// For each analysis, the cell that shows each of its [`Entry::sums`].
+    summed: Vec<Vec<(ShownColumn, CellValue)>>,
 }
 
 /// A result with which an analysis is compared.
@@ -148,10 +161,8 @@ impl Comparer<'_> {
     /// Adds a count of the comparison of two results to the size round, and returns its total. While that is pending, any
     /// difference is assumed to be large.
     fn pool(&mut self, [own, other]: [&Release; 2], item: u64, people: u64) -> Option<u64> {
-        let can_pool =
-            (!other.sites.is_empty() || other.run == own.run) && !(own.exposes_site && other.exposes_site);
         let people = people.min(FEW_MINIMUMS * self.minimum());
-        let table = self.table.as_mut().filter(|_| can_pool)?;
+        let table = self.table.as_mut().filter(|_| own.can_pool(other))?;
         let total = table.pool(derive(own.id, "difference", &[other.id, item]), people);
         if table.is_pending() { Some(u64::MAX) } else { total }
     }
@@ -187,7 +198,13 @@ impl Comparer<'_> {
             scarce: (pooling_sites == Some(run.sites.len() as u64)).then_some(scarce),
         };
         let is_model = part.layout.form != ResultForm::Summary;
+        let (sums, shown) = SummedCell::for_part(run, part)
+            .into_iter()
+            .map(|(cell, shown, value)| (cell, (shown, value)))
+            .unzip();
+        self.summed.push(shown);
         Entry {
+            sums,
             run: run.id.to_owned(),
             basis: Basis::new(run, part),
             counts,
@@ -235,6 +252,72 @@ impl Comparer<'_> {
             }
         }
         lines
+    }
+
+    /// Returns the gap between two sets of rows, unless they are unrelated at this site.
+    ///
+    /// There are too many pairs to pool them all. Only the sites at which a pair is close report it, so the total is large
+    /// unless all have.
+    fn set_gap(&mut self, releases: [&Release; 2], [own, other]: [&SummedCell; 2]) -> Gap {
+        let ([now, then], minimum, difference) = (releases, self.minimum(), own.difference(other));
+        if difference.people >= minimum {
+            return Gap::Large;
+        }
+        let mut total = None;
+        if let Some(table) = self.table.as_mut().filter(|_| now.can_pool(then)) {
+            let key = |name| derive(now.id, name, &[then.id, own.key, other.key]);
+            let (close, people) = (table.pool(key("close"), 1), table.pool(key("apart"), difference.people));
+            let is_close = |close: u64| close >= now.sites.intersection(&then.sites).count() as u64;
+            if table.is_pending() || now.scarce.is_some() && close.is_some_and(|close| !is_close(close)) {
+                return Gap::Large;
+            }
+            total = people.filter(|people| *people >= minimum || now.scarce.is_some() && close.is_some());
+        }
+        let is_related = difference.common > 0
+            && (total.is_some() || difference.is_nested || difference.common >= minimum);
+        let gap = match total.unwrap_or(difference.people) {
+            people if !is_related || people >= minimum => return Gap::Large,
+            0 => Gap::None,
+            _ => Gap::Small,
+        };
+        gap.max(now.gap_of_own_sites(then, own.key)).max(then.gap_of_own_sites(now, other.key))
+    }
+
+    /// Flags the cells of an analysis that are nearly a set of rows of `other` under another name. Returns whether there are any.
+    fn compare_sets(&mut self, index: usize, own: &Entry, other: &Other, hidden: &mut HiddenCells) -> bool {
+        let partitions =
+            |entry: &Entry| entry.sums.iter().map(|cell| cell.partition).collect::<BTreeSet<_>>();
+        let (ours, theirs) = (partitions(own), partitions(other.entry));
+        let has_same_filters = own.basis.filters == other.entry.basis.filters;
+        // The other rules compare like with like, and a level with the rest of its own cohort.
+        let is_compared = |now: &SummedCell, then: &SummedCell| {
+            now.variable == then.variable
+                && !(theirs.contains(&now.partition) && ours.contains(&then.partition))
+                && !((now.is_cohort || then.is_cohort)
+                    && (has_same_filters || now.is_cohort == then.is_cohort))
+        };
+        let mut lines: BTreeMap<ShownColumn, Vec<ComparedCell>> = BTreeMap::new();
+        for (now, (shown, value)) in own.sums.iter().zip(self.summed[index].clone()) {
+            let mut gaps = BTreeSet::new();
+            for then in other.entry.sums.iter().filter(|then| is_compared(now, then)) {
+                // Every site must report the same pairs, whatever its own flags have hidden.
+                let gap = self.set_gap([&own.releases[0], other.release], [now, then]);
+                gaps.extend((!other.release.hidden.contains(&then.key)).then_some(gap));
+            }
+            let gap =
+                [Gap::Small, Gap::None].into_iter().find(|gap| gaps.contains(gap)).unwrap_or(Gap::Large);
+            lines.entry(shown).or_default().push(ComparedCell { value, gap, was_hidden: false });
+        }
+        lines.retain(|_, line| line.iter().any(|cell| cell.gap == Gap::Small));
+        for (&shown, line) in &lines {
+            let levels = if own.is_model { 0 } else { self.run.columns[shown.column].levels().len() };
+            let values = match line[0].value {
+                CellValue::Level(_) => levels_to_hide(line, HIDDEN_TERMS),
+                _ => (0..levels).map(CellValue::Level).chain([CellValue::Present]).collect(),
+            };
+            values.into_iter().for_each(|value| hidden.hide(index, shown, value));
+        }
+        !lines.is_empty()
     }
 
     /// Lists the results with which the analysis `index` is compared. `none` stands for the unknown result of an old entry.
@@ -302,8 +385,13 @@ impl Comparer<'_> {
                 Reverse(index),
             )
         };
-        // A model also gives the variance between its levels, which is a second equation for the hidden ones.
-        let fewest = if parts[index].layout.form == ResultForm::Model { 3 } else { 2 };
+        let set_rank = |index: usize| rank(index, parts[index].layout.by.unwrap_or(usize::MAX));
+        for other in others.iter_mut().filter(|other| own.basis.has_same_table(&other.entry.basis)) {
+            if other.part.is_none_or(|other| set_rank(other) > set_rank(index)) {
+                other.causes_hiding |= self.compare_sets(index, own, other, &mut found.hidden);
+            }
+        }
+        let fewest = if parts[index].layout.form == ResultForm::Model { HIDDEN_TERMS } else { 2 };
         for shown in parts[index].shown_columns().into_iter().filter(|_| is_compared) {
             let ShownColumn { column, .. } = shown;
             let (all, is_numeric) =
@@ -388,7 +476,7 @@ impl LevelHistory {
         limits: &SiteLimits,
         table: Option<&mut CountTable>,
     ) -> CellFindings {
-        let mut comparer = Comparer { run, limits, table };
+        let mut comparer = Comparer { run, limits, table, summed: Vec::new() };
         let mut entries: Vec<Entry> = run.audit.parts().iter().map(|part| comparer.entry(part)).collect();
         let mut found = CellFindings {
             hidden: HiddenCells::for_parts(run.columns, run.audit.parts()),
@@ -411,6 +499,7 @@ impl LevelHistory {
         for entry in &findings.entries {
             let is_same = |other: &&mut Entry| {
                 (&other.basis, &other.counts, other.is_model) == (&entry.basis, &entry.counts, entry.is_model)
+                    && other.sums == entry.sums
                     && (1..REMEMBERED).contains(&other.releases.len())
             };
             match self.0.iter_mut().find(is_same) {

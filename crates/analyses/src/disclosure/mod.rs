@@ -16,6 +16,7 @@ mod limits;
 mod pooled;
 mod row_set;
 mod selection;
+mod summed_cells;
 
 pub use audit::Audit;
 pub use count_table::CountTable;

@@ -63,7 +63,7 @@ impl RowSet {
         self.words.iter().zip(&other.words).any(|(a, b)| a & b != 0)
     }
 
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.words.iter().all(|word| *word == 0)
     }
 
@@ -236,7 +236,11 @@ impl CohortHistory {
                     comparison.compare(rows, &entry.releases, "", count, is_small(count, minimum), minimum);
                 verdict.map_err(|rule| {
                     AnalysisError::Disclosure(match rule {
-                        SmallDifference::Pooled => pooled_difference_refusal(&entry.run, minimum, unit),
+                        SmallDifference::Pooled => {
+                            let columns = by_missing_values.then(|| audit.incomplete_columns(&difference));
+                            let what = format!("the {}{}", set.name, columns.unwrap_or_default());
+                            pooled_difference_refusal(&what, &entry.run, minimum, unit, by_missing_values)
+                        }
                         SmallDifference::AtSite => format!(
                             "the {} differ from the {} in the earlier run `{}` by fewer than {minimum} {unit} at this site, \
                              and comparing the results would reveal them: use the earlier definition, or ask the site's \

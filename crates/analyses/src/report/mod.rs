@@ -72,6 +72,12 @@ pub struct Report {
 }
 
 impl Report {
+    /// Returns whether a disclosure rule has hidden a coefficient, and with it the model.
+    pub fn has_hidden_coefficient(&self) -> bool {
+        self.table("coefficients")
+            .is_some_and(|table| table.rows.iter().flatten().any(|cell| *cell == Cell::Hidden))
+    }
+
     /// Creates a report without content.
     pub fn new(kind: AnalysisKind, title: impl Into<String>) -> Self {
         Self {

@@ -11,6 +11,7 @@ use crate::svg::{Anchor, Axis, CHARACTER, Canvas, INK, colour, label, label_widt
 /// The top of the drawing, below the title.
 pub(super) const TOP: f64 = 48.0;
 pub(super) const ROW_HEIGHT: f64 = 24.0;
+const HIDDEN: &str = "hidden";
 /// The most features in a plot of importance.
 const MAX_FEATURES: usize = 30;
 /// The width and height of one histogram.
@@ -47,29 +48,37 @@ fn forest(canvas: &mut Canvas, report: &Report, table: &Table, top: f64) -> Opti
         let number = |name| table.cell(row, name).number();
         let term = table.cell(row, "term").text();
         let term = term.filter(|&term| term != INTERCEPT && spline_plot::curve_of(report, term).is_none())?;
-        Some((term, [number("estimate")?, number("lower")?, number("upper")?]))
+        if *table.cell(row, "estimate") == Cell::Hidden {
+            return Some((term, Err(HIDDEN)));
+        }
+        Some((term, Ok([number("estimate")?, number("lower")?, number("upper")?])))
     };
-    // A reference level has no estimate.
-    let mut entries: Vec<(&str, Option<[f64; 3]>)> = Vec::new();
+    // A word stands for the estimate of a reference level or of a hidden term.
+    let mut entries: Vec<(&str, Result<[f64; 3], &str>)> = Vec::new();
     for row in 0..table.rows.len() {
-        entries.extend(references_before(report, table.cell(row, "term")).map(|term| (term, None)));
-        entries.extend(entry(row).map(|(term, values)| (term, Some(values))));
+        entries
+            .extend(references_before(report, table.cell(row, "term")).map(|term| (term, Err("reference"))));
+        entries.extend(entry(row));
     }
-    let ends: Vec<f64> = entries.iter().filter_map(|(_, values)| *values).flatten().collect();
+    let ends: Vec<f64> = entries.iter().filter_map(|(_, values)| values.ok()).flatten().collect();
     ends.first()?;
     let left = 32.0 + label_width(entries.iter().map(|entry| entry.0));
     let (right, bottom) = (left + 400.0, top + ROW_HEIGHT * entries.len() as f64);
     let x = effect_axis(canvas, &ends, [left, right], [top, bottom], ratio.is_some());
-    let largest = largest_estimate(entries.iter().filter_map(|(_, values)| *values));
+    let largest = largest_estimate(entries.iter().filter_map(|(_, values)| values.ok()));
     let mut longest = 0;
     for (index, &(term, values)) in entries.iter().enumerate() {
         let y = top + ROW_HEIGHT * (index as f64 + 0.5);
         canvas.text([16.0, y + 4.0], Anchor::Start, INK, &label(term));
-        let Some(values) = values else {
-            let [near, far] = [x.at(0.0) - 4.0, x.at(0.0) + 4.0];
-            canvas.rectangle([near, far], [y - 4.0, y + 4.0], INK, 0.5);
-            canvas.text([right + 16.0, y + 4.0], Anchor::Start, INK, "reference");
-            continue;
+        let values = match values {
+            Ok(values) => values,
+            Err(word) => {
+                if word != HIDDEN {
+                    canvas.rectangle([x.at(0.0) - 4.0, x.at(0.0) + 4.0], [y - 4.0, y + 4.0], INK, 0.5);
+                }
+                canvas.text([right + 16.0, y + 4.0], Anchor::Start, INK, word);
+                continue;
+            }
         };
         let [estimate, lower, upper] = values.map(|value| x.at(value));
         canvas.line(&[[lower, y], [upper, y]], colour(0), 2.0);

@@ -2,6 +2,7 @@
 //!
 //! A site cannot refuse such values, because a refusal would depend on single rows. Without the counts, a site with another
 //! unit or other codes would shift the result unnoticed. They take 2 % of each release, so they need no budget of their own.
+//! If they show many such values within the first third of the rounds, the analysis stops.
 //!
 //! A marker among a question's blocks asks for this form. A stored analysis without the marker continues in the plain form.
 
@@ -15,6 +16,7 @@ use crate::{
     rounding::compact,
 };
 use causes::{Code, Note};
+use privacy::value_survey::{count_missed, misses_many};
 
 /// The last block of the first question.
 pub const FIRST_MARKER: &[u8] = b"checked answers: first";
@@ -25,6 +27,9 @@ const WEIGHT: f64 = 0.15;
 /// A count stands out above this many deviations of its noise, and this share of the rows.
 const DEVIATIONS: f64 = 4.0;
 const SHARE: f64 = 0.05;
+/// Ends the message of a run that stops for its declarations.
+pub const STOP_ADVICE: &str = "the run has stopped early, so most of its budget remains. Correct `[data.variables]`, or \
+    write `values = \"survey\"` for a category. Each owner can compare the table with the declarations in `starling worker pending`";
 
 /// Builds a private analysis that can answer in both forms.
 ///
@@ -87,37 +92,34 @@ impl CheckedAnalysis {
 
     fn count(&self, rows: &Columns, unit: f64) -> Vec<i64> {
         let ranges: Vec<_> = self.columns.iter().map(Column::declared_range).collect();
-        let (mut counts, mut outside) = (vec![0; 1 + self.columns.len()], Vec::new());
-        for row in 0..rows.rows() {
-            outside.clear();
-            for (at, (values, range)) in rows.values().iter().zip(&ranges).enumerate() {
-                let is_outside = match (values, range) {
-                    (Values::Numbers(numbers), Some([low, high])) => {
-                        numbers[row] < *low
-                            || numbers[row] > *high
-                            || numbers[row].to_bits() == UNREADABLE.to_bits()
-                    }
-                    _ => values.is_unlisted(row),
-                };
-                outside.extend(is_outside.then_some(1 + at));
+        count_missed(0..rows.rows(), ranges.len(), unit, |row, column| {
+            match (&rows.values()[column], ranges[column]) {
+                (Values::Numbers(numbers), Some([low, high])) => {
+                    numbers[row] < low
+                        || numbers[row] > high
+                        || numbers[row].to_bits() == UNREADABLE.to_bits()
+                }
+                (values, _) => values.is_unlisted(row),
             }
-            if outside.is_empty() {
-                outside.push(0);
-            }
-            // The cast rounds towards zero, so a row adds at most `unit`.
-            let share = (unit / libm::sqrt(outside.len() as f64)) as i64;
-            for at in &outside {
-                counts[*at] += share;
-            }
-        }
-        counts
+        })
     }
 
     fn warning(&self, counts: &Counts) -> Option<String> {
+        let stands_out = |missed, rows, noise: f64| missed > (DEVIATIONS * noise).max(SHARE * rows);
+        self.describe(counts, stands_out).map(|found| {
+            format!(
+                "{found}. A site may use another unit or other codes. Before the next run, each owner can compare the \
+                 table with the declarations in `starling worker pending`."
+            )
+        })
+    }
+
+    /// Describes the columns for which `is_many` holds. It receives the count, that of all rows, and the noise.
+    fn describe(&self, counts: &Counts, is_many: impl Fn(f64, f64, f64) -> bool) -> Option<String> {
         let rounds = f64::from(counts.rounds);
         let (clean, by_column) = counts.sums.split_first()?;
         let rows = (clean + by_column.iter().copied().fold(0.0, f64::max)) / rounds;
-        let least = (DEVIATIONS * self.noise / libm::sqrt(rounds)).max(SHARE * rows);
+        let noise = self.noise / libm::sqrt(rounds);
         let describe = |(column, sum): (&Column, &f64)| {
             let declared = match column.declared_range() {
                 Some([low, high]) => {
@@ -131,16 +133,10 @@ impl CheckedAnalysis {
             .columns
             .iter()
             .zip(by_column)
-            .filter(|(_, sum)| **sum / rounds > least)
+            .filter(|(_, sum)| is_many(**sum / rounds, rows, noise))
             .map(describe)
             .collect();
-        (!found.is_empty()).then(|| {
-            format!(
-                "{}. A site may use another unit or other codes. Before the next run, each owner can compare the \
-                 table with the declarations in `starling worker pending`.",
-                found.join("; ")
-            )
-        })
+        (!found.is_empty()).then(|| found.join("; "))
     }
 }
 
@@ -191,6 +187,11 @@ impl Analysis for CheckedAnalysis {
         counts.sums.resize(words.len(), 0.0);
         counts.sums.iter_mut().zip(words).for_each(|(total, word)| *total += *word as f64 / unit);
         counts.rounds += 1;
+        if 3 * counts.rounds <= self.plain.limits().rounds
+            && let Some(found) = self.describe(&counts, misses_many)
+        {
+            return Err(AnalysisError::NoResult(format!("{found}; {STOP_ADVICE}")));
+        }
         match self.checked.step(&State { question, retained }, own) {
             Ok(Step::Ask(next)) => Ok(Step::Ask(State {
                 question: marked(next.question, MARKER),

@@ -249,6 +249,11 @@ impl Study {
         distinct(self.methods().filter_map(Method::target))
     }
 
+    /// Iterates over the outcomes of the models.
+    pub fn outcomes(&self) -> impl Iterator<Item = &str> {
+        self.methods().filter_map(|method| method.outcome())
+    }
+
     /// Returns the outcome whose associations the sites compare, and whether the run does nothing but predict it.
     pub fn compared_outcome(&self) -> Option<(&str, bool)> {
         let outcome = self.methods().find_map(|method| method.outcome())?;

@@ -84,6 +84,10 @@ pub struct SitePolicy {
     /// for all sites together. `pooled` trusts the coordinator and the other sites to report the totals honestly.
     /// `pooled-across-runs` also counts the differences from earlier masked analyses of the same sites over all of them.
     pub counts: CountScope,
+    /// With `counts = "pooled-across-runs"`, also pools the differences in each level of a category, so that results hide
+    /// less. The other sites then learn each level's total difference, and at how many sites it is rare. Defaults to false.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pool_levels: bool,
     /// Rows that a regression needs for each parameter, or events for a Cox model. At least 1. Defaults to 3.
     pub rows_per_parameter: f64,
     /// Lets an evaluation send histograms of a classifier's scores by class, from which AUROC and calibration are pooled.
@@ -136,6 +140,7 @@ impl Default for SitePolicy {
             checks: AllowedChecks::default(),
             send_profiles: false,
             explain_refusals: false,
+            pool_levels: false,
             code: None,
             signature_terms: Vec::new(),
             projects: None,
@@ -184,6 +189,11 @@ impl SitePolicy {
         limits
     }
 
+    /// Returns whether the site adds the differences in a run's levels to those of the other sites.
+    pub fn pools_levels(&self, spec: &RunSpec) -> bool {
+        self.pool_levels && self.limits(spec).counts == CountScope::PooledAcrossRuns
+    }
+
     /// Returns whether every key has its default.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -200,6 +210,7 @@ impl SitePolicy {
             counts: CountScope::PooledAcrossRuns,
             send_profiles: true,
             explain_refusals: true,
+            pool_levels: true,
             ..Self::default()
         }
     }

@@ -14,15 +14,21 @@ const DELTA: f64 = 1e-5;
 impl SitePolicy {
     /// Returns whether the noise of a run's evaluations replaces `min_records` for their classes and groups.
     pub(crate) fn is_evaluation_exempt(&self, evaluations: &PrivacyEvent) -> bool {
-        matches!(evaluations.mechanism, Mechanism::Gaussian { .. }) && self.min_records <= 1
+        matches!(evaluations.mechanism, Mechanism::Gaussian { .. } | Mechanism::GaussianThreshold { .. })
+            && self.min_records <= 1
             || self.hides_counts(evaluations)
     }
 
     /// Returns whether these releases cost at most `max_exempt_epsilon`.
     pub(crate) fn hides_counts(&self, releases: &PrivacyEvent) -> bool {
-        let Mechanism::Gaussian { noise_multiplier } = releases.mechanism else { return false };
+        let (Mechanism::Gaussian { noise_multiplier }
+        | Mechanism::GaussianThreshold { noise_multiplier, .. }) = releases.mechanism
+        else {
+            return false;
+        };
+        let thresholds = releases.count.get() as f64 * releases.mechanism.threshold_delta();
         let mu = gaussian::Mu::new((releases.count.get() as f64).sqrt() / noise_multiplier.get());
-        mu.is_ok_and(|mu| mu.delta(self.max_exempt_epsilon) <= DELTA)
+        mu.is_ok_and(|mu| mu.delta(self.max_exempt_epsilon) + thresholds <= DELTA)
     }
 
     /// Returns whether the run file itself states a guarantee within `max_exempt_epsilon`.

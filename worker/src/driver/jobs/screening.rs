@@ -107,14 +107,14 @@ impl Screening<'_> {
         let mut few_rows = |site: &SiteAnalysis, is_refused: bool| {
             let rows = site.rows_to_leave_out(&cells, is_refused, &mut |rows| {
                 may_change && {
-                    let unused =
-                        unused.get_or_insert_with(|| left_out::unused_rows(config, spec).unwrap_or_default());
-                    rows.iter().all(|row| unused.contains(row))
+                    let unused = unused.get_or_insert_with(|| left_out::unused_rows(config, spec));
+                    unused.as_ref().is_ok_and(|unused| rows.iter().all(|row| unused.contains(row)))
                 }
             });
-            (!rows.is_empty()).then_some(Verdict::LeaveOut(rows))
+            unused.take_if(|read| read.is_err()).transpose()?;
+            Ok::<_, JobError>((!rows.is_empty()).then_some(Verdict::LeaveOut(rows)))
         };
-        if let Some(verdict) = few_rows(site, false) {
+        if let Some(verdict) = few_rows(site, false)? {
             return Ok(verdict);
         }
         let mut cohorts = comparison(run, spec, pooling.audience.unwrap_or(Audience::Local), cohort_totals);
@@ -127,7 +127,7 @@ impl Screening<'_> {
         });
         match checked {
             Ok(()) => Ok(Verdict::Passed(Box::new(Passed { cohorts, cell_table, cells }))),
-            Err(error) => few_rows(site, true).ok_or(error),
+            Err(error) => few_rows(site, true)?.ok_or(error),
         }
     }
 
@@ -206,7 +206,7 @@ impl Screening<'_> {
             members: &members,
             audience: pools(&totals[0])
                 .then(|| Audience::masked((!is_asked).then_some(&members[..]), site.exposes_site(spec))),
-            pools_cells: pools(&totals[1]),
+            pools_cells: pools(&totals[1]) && config.policy.pools_levels(spec),
             totals,
         };
         // Rows that change after the size round need another one.
