@@ -107,6 +107,10 @@ async fn fetch_other_run_files(host: &PeerHost, files: &mut BTreeMap<RunId, Valu
 fn diagnose(host: &PeerHost, run_files: &BTreeMap<RunId, Value>) -> Diagnosis {
     let own = host.notices.own();
     let mut found = Diagnosis { blockers: Vec::new(), warnings: proposals(host, &own) };
+    found.blockers.extend(
+        own.is_disk_full
+            .then(|| "this peer's disk is full; it continues by itself once there is space".to_owned()),
+    );
     let Some(run) = host.runs.get(&own.current) else { return found };
     found.blockers.extend(objection(None, &run.id, own.verdict(&run.id)));
 
@@ -132,6 +136,9 @@ fn diagnose(host: &PeerHost, run_files: &BTreeMap<RunId, Value>) -> Diagnosis {
     }
     for (name, state) in host.notices.states() {
         obstacles.extend(match state {
+            ContactState::Known(notice) if notice.is_disk_full => Some(format!(
+                "the disk of `{name}` is full; that peer continues once its owner has freed space"
+            )),
             ContactState::Known(notice) => match (notice.verdict(&run.id), run_files.get(&notice.current)) {
                 (None, Some(theirs)) => Some(other_run_file(&name, &run, &notice, theirs)),
                 (Some(Verdict::Accepted | Verdict::Finished), _)

@@ -47,6 +47,9 @@ pub(crate) struct Notice {
     pub(crate) current: RunId,
     /// The peer's part in that run. Only peers in the same run receive it.
     pub(crate) progress: RunProgress,
+    /// Whether the peer waits for space on its disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_disk_full: bool,
 }
 
 /// A site's position on one run.
@@ -89,6 +92,11 @@ pub(crate) struct RunProgress {
 }
 
 impl Notice {
+    /// Distinguishes the peer's processes.
+    pub(crate) fn process(&self) -> u64 {
+        self.version.0
+    }
+
     pub(crate) fn verdict(&self, run: &RunId) -> Option<&Verdict> {
         self.runs.get(run).map(|standing| &standing.verdict)
     }
@@ -127,6 +135,7 @@ impl NoticeBoard {
             runs: BTreeMap::new(),
             current,
             progress: RunProgress::default(),
+            is_disk_full: false,
         };
         Self { name: name.to_owned(), own: watch::Sender::new(own), contacts: Mutex::default() }
     }

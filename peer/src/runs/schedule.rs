@@ -261,7 +261,9 @@ pub(crate) async fn serve_runs(
         }
         if ended.as_ref().is_err_and(|error| disk::is_full(&error.to_string())) {
             // The run then resumes from its stored state, as after a restart.
+            host.notices.publish(|notice| (notice.is_disk_full, notice.progress.sum) = (true, None));
             stop.run_until_cancelled(disk::wait_for_space(&host.settings.state_dir)).await;
+            host.notices.publish(|notice| notice.is_disk_full = false);
             continue;
         }
         match (ended, schedule.verdict(&run)) {

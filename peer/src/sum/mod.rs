@@ -6,6 +6,7 @@
 mod frame;
 mod progress;
 mod reporting;
+mod restarts;
 mod rounds;
 mod setup;
 mod site_jobs;
@@ -36,6 +37,7 @@ use frame::SumPayload;
 use gossip::sum::{Fetch, Names, Offer, Payload, SumEvent, SumMachine, Unsaved};
 use proto::{limits::CALL, v1};
 use reporting::MetricsLog;
+use restarts::Restarts;
 use rounds::SumRounds;
 use setup::ModelIdentity;
 use site::WorkerError;
@@ -62,6 +64,9 @@ const FAREWELL: Duration = Duration::from_secs(1);
 /// Time after which a leaving peer exits although the others have no quorum to remove it.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Time without a view after which the run seems to need the members that keep restarting.
+const READMIT: Duration = Duration::from_secs(5);
+
 /// A request to a member.
 type Wanted = (String, Fetch);
 type Download = (Wanted, Result<Option<SumPayload>, String>);
@@ -84,6 +89,9 @@ pub(crate) struct SumNode<'a> {
     metrics: MetricsLog,
     /// The other members that answered at the last check.
     reached: Names,
+    restarts: Restarts,
+    /// The last time at which this peer had a view.
+    in_view: Instant,
     /// The time before which this peer does not contribute.
     not_before: Instant,
     /// While this peer is leaving, the last time at which it had a view.
@@ -148,6 +156,8 @@ impl<'a> SumNode<'a> {
             downloads: BTreeMap::new(),
             downloaded: mpsc::unbounded_channel(),
             reached: Names::new(),
+            restarts: Restarts::default(),
+            in_view: Instant::now(),
             not_before: Instant::now(),
             leaving: None,
             logged_view: 0,
@@ -201,7 +211,19 @@ impl<'a> SumNode<'a> {
     /// Passes the other members' statuses to the state machine, and updates what the owner is told.
     async fn observe(&mut self) -> Result<(), WorkerError> {
         self.forward_revocations().await?;
-        let reached = self.identity.reached(self.host, self.active, self.machine.status());
+        let mut reached = self.identity.reached(self.host, self.active, self.machine.status());
+        if self.machine.view().is_some() {
+            self.in_view = Instant::now();
+        } else if self.in_view.elapsed() > READMIT {
+            self.restarts.readmit();
+        }
+        if self.machine.status().has_state() && self.machine.final_state().is_none() {
+            for (name, notice) in self.host.notices.in_run(&self.active.run.id) {
+                self.restarts.observe(&name, notice.process());
+            }
+        }
+        reached.retain(|name, _| !self.restarts.excluded().contains(name));
+        self.active.shared.view().set_warning("restarts", self.restarts.warning());
         self.reached = reached.keys().cloned().collect();
         self.handle(SumEvent::Observed(reached)).await?;
         if self.machine.view().is_some() {
@@ -289,6 +311,7 @@ impl<'a> SumNode<'a> {
                 let has_attempted =
                     !is_copy && before.is_some_and(|(.., old)| old.task(&self.site.spec).train.is_some());
                 self.work.begin_step();
+                self.restarts.begin_step(&progress.members);
                 if has_attempted {
                     self.work.record_attempt(progress.absent.get(me).copied());
                 }

@@ -98,7 +98,11 @@ pub(super) fn status(
     };
     let summary = |name: &String| v1::PeerSummary {
         name: name.clone(),
-        address: host.notices.address_of(name).unwrap_or_else(|| host.network.address.to_string()),
+        address: if *name == host.name {
+            host.network.address.to_string()
+        } else {
+            host.notices.address_of(name).unwrap_or_default()
+        },
         member: None,
         live: view.live.contains(name),
         reachable: view.present.contains(name),

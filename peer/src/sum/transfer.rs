@@ -19,7 +19,6 @@ use gossip::sum::{Fetch, Offer, Payload};
 use proto::{
     chunk::{check_chunk, chunks},
     digest::Digest,
-    limits::STALL,
     pacing::PacedChannel,
     v1::{Chunk, PeerSumRequest, peers_client::PeersClient},
 };
@@ -92,7 +91,8 @@ pub(crate) async fn serve(active: Arc<ActiveRun>, caller: &str, json: &str) -> R
 
 /// Downloads and validates a payload of a view with this many `members`. Returns `None` if it is not ready yet.
 ///
-/// The first reply has no timeout, because it may wait for training. Keepalives detect the other peer's failure.
+/// It has no timeout, because the reply may wait for training, and a slow uplink may serve many members. Keepalives detect the
+/// other peer's failure.
 pub(super) async fn fetch(
     mut client: PeersClient<PacedChannel>,
     fetch: &Fetch,
@@ -107,9 +107,7 @@ pub(super) async fn fetch(
         reply => reply.map_err(failed)?.into_inner(),
     };
     let (limit, mut bytes) = (members * HEADER_BYTES + rounds.vector_bytes_max(members), Vec::new());
-    while let Some(chunk) =
-        timeout(STALL, stream.message()).await.map_err(|_| "the download stalled")?.map_err(failed)?
-    {
+    while let Some(chunk) = stream.message().await.map_err(failed)? {
         check_chunk(&chunk, bytes.len() as u64, limit as u64).map_err(|error| error.to_string())?;
         bytes.extend_from_slice(&chunk.data);
     }
