@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from starling.errors import StarlingError
 from starling.launcher import find_binary
+from starling.table_rows import array_columns, to_records
 
 if TYPE_CHECKING:
     import numpy as np
@@ -47,6 +48,9 @@ class TableModel:
     It follows scikit-learn's conventions for a fitted estimator, and can be pickled. Columns are matched by name, as
     by `starling predict`. Each call starts that command, so predict many rows at once.
 
+    An array has the order of `feature_names_in_`. It is refused unless that is known to be the training table's order,
+    as it is for most trees and for the elements of one list column.
+
     Attributes:
         classes_: The sorted classes. They are integers or booleans if pandas would read them as such. Only a
             classifier has this attribute and `predict_proba`.
@@ -69,16 +73,18 @@ class TableModel:
     metadata: dict[str, str]
     _contents: bytes
     _read: list[str]
+    _levels: dict[str, list[str]]
+    _accepts_arrays: bool
     #: The name of each of `classes_` in the binary's output.
     _class_names: list[str]
 
     def predict(
-        self, X: DataFrame | ArrayLike, *, threshold: float | Mapping[Any, float] | None = None
+        self, X: DataFrame | ArrayLike | os.PathLike[str], *, threshold: float | Mapping[Any, float] | None = None
     ) -> NDArray[Any]:
         """Predicts a class or a number for each row.
 
         Args:
-            X: A data frame with the model's columns, or an array in the order of `feature_names_in_`.
+            X: A data frame with the model's columns, the path of a table, or an array.
             threshold: The probability from which a class is predicted, as in `{"relapse": 0.2}`. For yes and no, or
                 1 and 0, the number is enough. By default, the likeliest class is predicted.
 
@@ -100,11 +106,11 @@ class TableModel:
         classes = dict(zip(self._class_names, self.classes_.tolist(), strict=True))
         return np.array([classes.get(name) for name in found], dtype=object if None in found else self.classes_.dtype)
 
-    def predict_proba(self, X: DataFrame | ArrayLike) -> NDArray[np.float64]:
+    def predict_proba(self, X: DataFrame | ArrayLike | os.PathLike[str]) -> NDArray[np.float64]:
         """Predicts the probability of each class.
 
         Args:
-            X: A data frame with the model's columns, or an array in the order of `feature_names_in_`.
+            X: A data frame with the model's columns, the path of a table, or an array.
 
         Returns:
             One row for each input row, and one column for each of `classes_`. A regression gives NaN if a row lacks
@@ -123,16 +129,21 @@ class TableModel:
         rows = [[row.get(name, math.nan) for name in self._class_names] for row in found]
         return np.array(rows, dtype=float).reshape(len(rows), len(self._class_names))
 
-    def score(self, X: DataFrame | ArrayLike, y: ArrayLike, sample_weight: ArrayLike | None = None) -> float:
+    def score(
+        self, X: DataFrame | ArrayLike | os.PathLike[str], y: ArrayLike, sample_weight: ArrayLike | None = None
+    ) -> float:
         """Returns the score that scikit-learn's tools use by default. It needs scikit-learn.
 
         Args:
-            X: A data frame with the model's columns, or an array in the order of `feature_names_in_`.
+            X: A data frame with the model's columns, the path of a table, or an array.
             y: The true class or number of each row.
             sample_weight: The weight of each row.
 
         Returns:
             The accuracy of a classifier, or R² for a number.
+
+        Raises:
+            ValueError: A label is none of the model's classes.
 
         Example:
             >>> model.score(patients, patients.diagnosis)  # doctest: +SKIP
@@ -140,8 +151,11 @@ class TableModel:
         """
         from sklearn.metrics import accuracy_score, r2_score
 
-        metric = accuracy_score if self._class_names else r2_score
-        return float(metric(y, self.predict(X), sample_weight=sample_weight))
+        if not self._class_names:
+            return float(r2_score(y, self.predict(X), sample_weight=sample_weight))
+        truth, positions = self._class_positions(y), {name: at for at, name in enumerate(self._class_names)}
+        predicted = [positions.get(row["prediction"], -1) for row in self._predict(X, [])]
+        return float(accuracy_score(truth, predicted, sample_weight=sample_weight))
 
     def fit(self, X: object = None, y: object = None) -> NoReturn:
         """Always fails. scikit-learn's tools recognise an estimator by this method.
@@ -187,6 +201,20 @@ class TableModel:
     def __repr__(self) -> str:
         return f"<starling.TableModel: {self.target} from {self.n_features_in_} columns>"
 
+    def _class_positions(self, y: ArrayLike) -> list[int]:
+        import numpy as np
+
+        exact = {name: at for at, name in enumerate(self._class_names)}
+        loose = {_label_key(name): at for name, at in exact.items()}
+        positions = []
+        for label in np.asarray(y, dtype=object).ravel().tolist():
+            if (at := exact.get(str(label), loose.get(_label_key(label)))) is None:
+                raise ValueError(
+                    f"y has the label {label!r}, but the classes of `{self.target}` are {self._class_names}"
+                )
+            positions.append(at)
+        return positions
+
     def _threshold_flags(self, threshold: float | Mapping[Any, float] | None) -> list[str]:
         if not isinstance(threshold, Mapping):
             return [] if threshold is None else [f"--threshold={threshold}"]
@@ -195,22 +223,28 @@ class TableModel:
         ((name, probability),) = threshold.items()
         return [f"--threshold={name}={probability}"]
 
-    def _predict(self, X: DataFrame | ArrayLike, flags: Sequence[str]) -> list[dict[str, Any]]:
-        records = _records(X, self.feature_names_in_.tolist())
-        if not records:
-            return []
+    def _predict(self, X: DataFrame | ArrayLike | os.PathLike[str], flags: Sequence[str]) -> list[dict[str, Any]]:
+        records, source = None, "-"
+        if isinstance(X, str | os.PathLike):
+            source = os.path.abspath(X)
+        else:
+            records, doubts = to_records(X, self.feature_names_in_.tolist(), self._levels, self._accepts_arrays)
+            for doubt in doubts:
+                warnings.warn(doubt, PredictionWarning, stacklevel=3)
+            if not records:
+                return []
         with tempfile.TemporaryDirectory() as folder:
             file = Path(folder, "model")
             file.write_bytes(self._contents)
-            arguments = ["predict", str(file), "--data=-", "--json", *self._read, *flags]
-            lines, messages = _run(arguments, "\n".join(records))
+            arguments = ["predict", str(file), f"--data={source}", "--json", *self._read, *flags]
+            lines, messages = _run(arguments, "\n".join(records or []))
         for message in messages:
             # Allowed text match: the prefix of every warning on standard error.
             if (text := message.removeprefix(_WARNING)) != message:
                 warnings.warn(text, PredictionWarning, stacklevel=3)
             else:
                 _LOG.info("%s", message)
-        if len(lines) != len(records):
+        if records and len(lines) != len(records):
             raise StarlingError(f"only {len(lines)} of {len(records)} rows were read: {'; '.join(messages)}")
         return [json.loads(line) for line in lines]
 
@@ -229,10 +263,9 @@ def load(path: str | os.PathLike[str], *, read: Sequence[str] = ()) -> TableMode
         StarlingError: The file is not such a model. For a custom model, use `starling.torch.load`.
 
     Example:
-        >>> import pandas as pd  # doctest: +SKIP
         >>> import starling
         >>> model = starling.load("trees/model.json")  # doctest: +SKIP
-        >>> model.predict_proba(pd.read_csv("new.csv"))  # doctest: +SKIP
+        >>> model.predict_proba("new.csv")  # doctest: +SKIP
         array([[0.993, 0.007],
                [0.018, 0.982]])
     """
@@ -244,7 +277,9 @@ def load(path: str | os.PathLike[str], *, read: Sequence[str] = ()) -> TableMode
     (line,), _ = _run(["describe-model", "--", os.fspath(path)], "")
     description = json.loads(line)
     model.target, model.metadata = description["target"], description["metadata"]
-    model.feature_names_in_ = np.array(description["columns"], dtype=object)
+    ordered = array_columns(description["columns"], is_network=not model._contents.lstrip().startswith(b'{"'))
+    model._levels, model._accepts_arrays = description["levels"], ordered is not None
+    model.feature_names_in_ = np.array(ordered or description["columns"], dtype=object)
     model.n_features_in_ = len(model.feature_names_in_)
     classes = sorted(zip(_class_values(description["classes"]), description["classes"], strict=True))
     model._class_names = [name for _, name in classes]
@@ -267,36 +302,13 @@ def _class_values(names: list[str]) -> list[Any]:
     return names
 
 
-def _records(X: DataFrame | ArrayLike, columns: list[str]) -> list[str]:
-    """Returns each row as a JSON object. Unlike CSV, that leaves no dialect to guess."""
-    import pandas as pd
-
-    if not isinstance(X, pd.DataFrame):
-        # A table of another library must keep its names, which the constructor would drop.
-        X = X.to_pandas() if hasattr(X, "to_pandas") else pd.DataFrame(X)
-        if isinstance(X.columns, pd.RangeIndex):
-            if X.shape[1] != len(columns):
-                raise ValueError(f"X has {X.shape[1]} columns, but the model expects {len(columns)}: {columns}")
-            X.columns = columns
-    names = [str(name) for name in X.columns]
-    if len(set(names)) < len(names):
-        raise ValueError(f"X has several columns called `{next(name for name in names if names.count(name) > 1)}`")
-    cells = X.astype(object).where(X.notna(), None)
-    rows = (dict(zip(names, map(_cell, row), strict=True)) for row in cells.to_numpy().tolist())
-    return [json.dumps(_padded(row)) for row in rows]
-
-
-def _padded(row: dict[str, object]) -> dict[str, object]:
-    """Adds a cell only where the reader needs one, because errors list the columns. It needs two, and one value."""
-    has_value = any(cell is not None and str(cell).strip() for cell in row.values())
-    return row if has_value and len(row) > 1 else {**row, "(added by starling)": 0}
-
-
-def _cell(value: Any) -> object:
-    if type(value).__module__ == "numpy" and hasattr(value, "item"):
-        value = value.item()
-    is_plain = value is None or isinstance(value, str | int) or (isinstance(value, float) and math.isfinite(value))
-    return value if is_plain else str(value)
+def _label_key(label: object) -> object:
+    """Returns what the spellings of one class have in common, such as `Yes`, `yes` and `True`, or `1` and `1.0`."""
+    text = " ".join(str(label).lower().split())
+    try:
+        return float({"no": "0", "false": "0", "yes": "1", "true": "1"}.get(text, text))
+    except ValueError:
+        return text
 
 
 def _run(arguments: list[str], standard_input: str) -> tuple[list[str], list[str]]:

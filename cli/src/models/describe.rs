@@ -4,7 +4,8 @@ use crate::{inputs::weights::read_model_bytes, terminal::output};
 use causes::CommandError;
 use prediction::table_model::TableModel;
 use serde_json::json;
-use std::path::PathBuf;
+use spec::schema::ColumnKind;
+use std::{collections::BTreeMap, path::PathBuf};
 
 /// Describes a model of a table as JSON, for the Python package
 #[derive(Debug, clap::Args)]
@@ -17,8 +18,12 @@ pub(crate) struct DescribeArgs {
 pub(crate) fn describe(args: &DescribeArgs) -> Result<(), CommandError> {
     let model = TableModel::parse(&read_model_bytes(&args.model)?)
         .map_err(|problem| CommandError::data(format!("{}: {problem}", args.model.display())))?;
+    let categories = model.schema.columns.iter().filter_map(|column| match &column.kind {
+        ColumnKind::Category { values } => Some((&column.name, values)),
+        _ => None,
+    });
     output::line(json!({
         "target": model.schema.label.name, "classes": model.classes, "columns": model.required_columns(),
-        "metadata": model.metadata,
+        "levels": categories.collect::<BTreeMap<_, _>>(), "metadata": model.metadata,
     }))
 }

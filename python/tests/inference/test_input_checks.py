@@ -5,6 +5,7 @@ import pickle
 import subprocess
 import sys
 import warnings
+from contextlib import nullcontext
 
 import numpy as np
 import pandas as pd
@@ -108,7 +109,9 @@ def test_a_loaded_model_is_a_scikit_learn_classifier(loan_models, loans, kind):
     assert probabilities.tolist() == [[row["probabilities"][name] for name in ("False", "True")] for row in rows]
     assert model.predict(loans, threshold=0.2).tolist() == [row["prediction"] == "True" for row in rows]
     assert (model.predict(loans, threshold={True: 0.2}) == (probabilities[:, 1] >= 0.2)).all()
-    assert (model.predict(loans[model.feature_names_in_].to_numpy()) == (probabilities[:, 1] > 0.5)).all()
+    # A network does not record the order of its table, and refuses an array.
+    with pytest.raises(ValueError, match="order of its training table") if kind == "mlp" else nullcontext():
+        assert (model.predict(loans[model.feature_names_in_].to_numpy()) == (probabilities[:, 1] > 0.5)).all()
     assert get_scorer("roc_auc")(model, loans, loans.bad) == roc_auc_score(loans.bad, probabilities[:, 1])
     assert model.predict_proba(loans.head(0)).shape == (0, 2)
     assert model.score(loans, loans.bad) == (model.predict(loans) == loans.bad).mean()

@@ -33,14 +33,14 @@ pub(super) fn margins(
     let features = graph.apply("Where", [graph.apply("Greater", [features, largest]), largest, features]);
     // Splits compare rounded values. With doubles as its input, ONNX Runtime also adds the leaves as doubles.
     let features = graph.cast(graph.cast(features, DataType::Float), DataType::Double);
-    // The operator needs at least one tree.
-    let zero = [(
-        0,
-        vec![PredictionNode { children: None, feature: 0, value: 0.0, missing_left: false, levels: None }],
-    )];
-    let trees = if trees.is_empty() { &zero[..] } else { trees };
+    // One more tree adds 0 after a numeric split. The operator needs a tree, and ONNX Runtime 1.21 and 1.22 merge
+    // categorical tests wrongly if there is no other kind (microsoft/onnxruntime#24636).
+    let node =
+        |children| PredictionNode { children, feature: 0, value: 0.0, missing_left: false, levels: None };
+    let zero = (0, vec![node(Some([1, 2])), node(None), node(None)]);
+    let all = trees.iter().chain([&zero]).enumerate();
     let nodes: Vec<OnnxNode> =
-        trees.iter().enumerate().flat_map(|(tree, (margin, nodes))| convert(tree, *margin, nodes)).collect();
+        all.flat_map(|(tree, (margin, nodes))| convert(tree, *margin, nodes)).collect();
     let leaves = || nodes.iter().filter(|node| node.mode == LEAF);
     let attributes = vec![
         int("n_targets", base.len() as i64),
