@@ -277,7 +277,8 @@ def load(path: str | os.PathLike[str], *, read: Sequence[str] = ()) -> TableMode
     (line,), _ = _run(["describe-model", "--", os.fspath(path)], "")
     description = json.loads(line)
     model.target, model.metadata = description["target"], description["metadata"]
-    ordered = array_columns(description["columns"], is_network=not model._contents.lstrip().startswith(b'{"'))
+    # A network's file starts with a length of eight bytes, whose last is zero. The other models are JSON.
+    ordered = array_columns(description["columns"], is_network=model._contents[7] == 0)
     model._levels, model._accepts_arrays = description["levels"], ordered is not None
     model.feature_names_in_ = np.array(ordered or description["columns"], dtype=object)
     model.n_features_in_ = len(model.feature_names_in_)

@@ -23,7 +23,8 @@ pub fn survey(
     permit: &JobPermit,
 ) -> Result<NoisedScales, JobError> {
     let (run, spec) = (&permit.run, permit.plan.spec());
-    let length = if spec.analysis.is_some() { 0 } else { jobs::load_data(trainer, permit, Split::Train)? };
+    let length =
+        if spec.pipeline().is_analysis() { 0 } else { jobs::load_data(trainer, permit, Split::Train)? };
     account.admit(run, 0, &permit.plan, length)?;
     let config = account.config();
     let unknown =
@@ -44,7 +45,7 @@ pub fn survey(
         let (plan, cost) = account.evaluation_cost(run, spec.rounds, &permit.plan, length)?;
         let text: String = release_once(account, &format!("{run}.survey"), task, &cost, || {
             let examples = trainer.training_examples(&survey::for_reading(spec))?;
-            let scales = survey_scales(spec, &examples, (&table, &rows), plan.numbers(), &generate_key()?)?;
+            let scales = survey_scales(spec, &examples, &table, &rows, plan.numbers(), &generate_key()?)?;
             Ok(serde_json::json!(scales).to_string())
         })?;
         sent.scales = serde_json::from_str(&text).map_err(JobError::panicked)?;

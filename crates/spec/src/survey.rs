@@ -127,8 +127,7 @@ pub(crate) fn merge(spec: &RunSpec, sent: BTreeMap<String, String>) -> Result<Ne
     let (ranges, columns) = (ranges(spec), columns(spec));
     let categories = table.columns.iter().filter(|column| !matches!(column.kind, ColumnKind::Number { .. }));
     // No value is lacking in a column that lists none.
-    let categories =
-        categories.map(|column| Some(column.name.as_str()).filter(|_| !column.kind.is_unsurveyed()));
+    let categories = categories.map(|column| (!column.kind.is_unsurveyed()).then_some(column.name.as_str()));
     let names: Vec<Option<&str>> =
         ranges.iter().map(|(name, _)| Some(name.as_str())).chain(categories).collect();
     let open = columns.iter().filter(|column| column.kind.is_unsurveyed()).count();

@@ -324,7 +324,7 @@ fn bias_advice(spec: &RunSpec) -> String {
     }
     if spec.pipeline().noise() == Some(Noise::Records) {
         return "clipping shrinks the gradients of rare outcomes and large values, so raise `privacy.clip_norm`, or else \
-                try a lower `local.lr`"
+                try more `rounds` or another `local.lr`"
             .to_owned();
     }
     let remedy = if spec.pipeline().is_peer_sum() {

@@ -21,7 +21,8 @@ const BATCH: usize = 1024;
 pub fn survey_scales(
     spec: &RunSpec,
     examples: &Dataset,
-    (cells, checked): (&SurveyTable, &[usize]),
+    cells: &SurveyTable,
+    checked: &[usize],
     plan: &NoisePlan,
     key: &NoiseKey,
 ) -> Result<SiteScales, TrainError> {

@@ -32,7 +32,7 @@ impl SurveyTable {
     pub fn read(spec: &RunSpec, source: &DataSource) -> Result<Self, TrainError> {
         let (columns, declared) = (survey::columns(spec), DeclaredVariables::from_spec(spec));
         Ok(Self {
-            cells: SurveyCells::read(source, &columns, spec.analysis.is_none())?,
+            cells: SurveyCells::read(source, &columns, !spec.pipeline().is_analysis())?,
             ranges: columns
                 .iter()
                 .map(|it| declared.get(&it.name).and_then(DeclaredVariable::range))

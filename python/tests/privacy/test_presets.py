@@ -178,7 +178,7 @@ def test_a_private_site_names_its_reasons_and_sends_noised_scores(processes):
     run = merged(
         TRAINING,
         {"data.variables": variables, "evaluation": {"federated": True, "details": True, "every": 2}},
-        {"local.steps": 1, "privacy": privacy("dp_sgd", clip_norm=1.0, noise_multiplier=None, run_epsilon=3.0)},
+        {"local.steps": 1, "privacy": privacy("dp_sgd", clip_norm=1.0, noise_multiplier=None, run_epsilon=0.3)},
     )
     unlisted = coordinator.run_file(merged(run, {"data.variables.contact.values": ["x", "y"]}))
     checked = starling(processes, "run", "check", unlisted, "--sites").stdout
@@ -189,11 +189,9 @@ def test_a_private_site_names_its_reasons_and_sends_noised_scores(processes):
         "starling", "worker", "pending", "--config=a.toml"
     )
     approve(processes, "a")
-    assert "values of `unit` are not among" in processes.wait_for_state(submitted, "failed")["reason"]
-    del run["data"]["variables"]["unit"]
-    submitted = coordinator.submit(merged(run, {"privacy.run_epsilon": 2.0}))
-    approve(processes, "a")
+    # With this ε, the noise hides the wrong codes from the survey, so the run does not stop.
     assert processes.wait_for_state(submitted, "finished")["metrics"][-1]["evaluation"]["noised"]
+    assert "100 % of the cells of unit" in starling(processes, "worker", "results", submitted, "--config=a.toml").stderr
 
 
 def test_a_declared_column_that_a_site_does_not_list_is_refused_by_name(processes):

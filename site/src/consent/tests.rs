@@ -214,7 +214,7 @@ fn the_summary_lists_the_data_read_and_sent() {
     let multiplier = DP_SGD.replace("epsilon=2.0", "noise_multiplier=1.0");
     let trees = "name='t'\nanalysis={kind='trees',outcome='ill',count=50}\nprivacy={run_epsilon=3.0,delta=1e-5,survey=true}\n\
                  data={name='ward',held_out='content',variables={age.range=[0,200],ill.values=['no','yes']}}\n";
-    let cases: [(String, &[&str], &[&str]); 6] = [
+    let cases: [(String, &[&str], &[&str]); 7] = [
         (trees.to_owned(), &["Statistics, with noise", "held-out records, with noise"], &["without noise"]),
         (
             format!("{WARD}[evaluation]\nfederated=true\ndetails=true\n"),
@@ -236,9 +236,11 @@ fn the_summary_lists_the_data_read_and_sent() {
                 "Label column: \"ill\"",
                 "adds noise",
                 "each record: ε = 2 at δ = 1e-5",
+                "Scores on your held-out records, with noise",
             ],
-            &["Statistics", "Scores", "reconstruct"],
+            &["Statistics", "reconstruct"],
         ),
+        (format!("{WARD}{SCHEMA}{DP_SGD}\n[evaluation]\nfederated=false\n"), &["adds noise"], &["Scores"]),
         (format!("{WARD}{SCHEMA}{multiplier}"), &["each record: ε = 2."], &[]),
         (
             format!("{WARD}{SCHEMA}[cohort]\nmin_workers=3\n[secure]\n"),

@@ -315,7 +315,9 @@ impl Comparer<'_> {
                 CellValue::Level(_) => levels_to_hide(line, HIDDEN_TERMS),
                 _ => (0..levels).map(CellValue::Level).chain([CellValue::Present]).collect(),
             };
-            values.into_iter().for_each(|value| hidden.hide(index, shown, value));
+            for value in values {
+                hidden.hide(index, shown, value);
+            }
         }
         !lines.is_empty()
     }

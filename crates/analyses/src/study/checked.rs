@@ -45,8 +45,17 @@ pub fn build_checked(study: &Study, context: &Context) -> Result<Box<dyn Analysi
         plain,
         checked,
         columns: context.columns.clone(),
+        can_stop: context.columns.iter().map(|column| can_stop(study, &column.name)).collect(),
         noise: noise_multiplier / WEIGHT,
     }))
+}
+
+/// Returns whether many values outside this column's declaration spoil the study. The range of a survival curve's time
+/// only ends the follow-up.
+fn can_stop(study: &Study, column: &str) -> bool {
+    let is_follow_up = |analysis: &super::NamedAnalysis| matches!(analysis.settings(), Some(crate::AnalysisSettings::KaplanMeier(curves)) if curves.time == column);
+    (study.uses_all_columns() || study.named_columns().contains(&column))
+        && !study.analyses().iter().any(is_follow_up)
 }
 
 #[derive(Debug)]
@@ -55,6 +64,8 @@ struct CheckedAnalysis {
     /// The same analysis, for the noise that it gets next to the counts.
     checked: Box<dyn Analysis>,
     columns: Vec<Column>,
+    /// For each column, whether its count can stop the run.
+    can_stop: Vec<bool>,
     /// The standard deviation of the noise in one round's count.
     noise: f64,
 }
@@ -105,7 +116,7 @@ impl CheckedAnalysis {
     }
 
     fn warning(&self, counts: &Counts) -> Option<String> {
-        let stands_out = |missed, rows, noise: f64| missed > (DEVIATIONS * noise).max(SHARE * rows);
+        let stands_out = |_, missed, rows, noise: f64| missed > (DEVIATIONS * noise).max(SHARE * rows);
         self.describe(counts, stands_out).map(|found| {
             format!(
                 "{found}. A site may use another unit or other codes. Before the next run, each owner can compare the \
@@ -114,8 +125,9 @@ impl CheckedAnalysis {
         })
     }
 
-    /// Describes the columns for which `is_many` holds. It receives the count, that of all rows, and the noise.
-    fn describe(&self, counts: &Counts, is_many: impl Fn(f64, f64, f64) -> bool) -> Option<String> {
+    /// Describes the columns for which `is_many` holds. It receives the column's index, its count, that of all rows, and
+    /// the noise.
+    fn describe(&self, counts: &Counts, is_many: impl Fn(usize, f64, f64, f64) -> bool) -> Option<String> {
         let rounds = f64::from(counts.rounds);
         let (clean, by_column) = counts.sums.split_first()?;
         let rows = (clean + by_column.iter().copied().fold(0.0, f64::max)) / rounds;
@@ -133,8 +145,9 @@ impl CheckedAnalysis {
             .columns
             .iter()
             .zip(by_column)
-            .filter(|(_, sum)| is_many(**sum / rounds, rows, noise))
-            .map(describe)
+            .enumerate()
+            .filter(|(index, (_, sum))| is_many(*index, **sum / rounds, rows, noise))
+            .map(|(_, column)| describe(column))
             .collect();
         (!found.is_empty()).then(|| found.join("; "))
     }
@@ -187,8 +200,10 @@ impl Analysis for CheckedAnalysis {
         counts.sums.resize(words.len(), 0.0);
         counts.sums.iter_mut().zip(words).for_each(|(total, word)| *total += *word as f64 / unit);
         counts.rounds += 1;
+        let stops =
+            |column: usize, missed, rows, noise| self.can_stop[column] && misses_many(missed, rows, noise);
         if 3 * counts.rounds <= self.plain.limits().rounds
-            && let Some(found) = self.describe(&counts, misses_many)
+            && let Some(found) = self.describe(&counts, stops)
         {
             return Err(AnalysisError::NoResult(format!("{found}; {STOP_ADVICE}")));
         }

@@ -90,6 +90,7 @@ enum WrittenValues {
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
 enum SurveyWord {
+    /// A private run finds the values.
     Survey,
 }
 

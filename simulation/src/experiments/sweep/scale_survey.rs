@@ -76,7 +76,7 @@ fn ask_clients(
         let (rows, mut sent) = (&parts[client][..], SiteSurvey::default());
         if !survey::ranges(spec).is_empty() {
             sent.scales =
-                Some(survey_scales(spec, &shards.shard(client), (table, rows), plan.numbers(), &key(0)?)?);
+                Some(survey_scales(spec, &shards.shard(client), table, rows, plan.numbers(), &key(0)?)?);
         }
         if surveyed_values::is_needed(spec) {
             sent.values = table.find_values(rows, plan.numbers(), &key(1)?)?;
