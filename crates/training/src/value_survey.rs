@@ -20,7 +20,7 @@ pub struct SurveyTable {
     columns: Vec<Column>,
     ranges: Vec<Option<[f64; 2]>>,
     outcomes: Vec<bool>,
-    /// The cells, which tell each site's rows.
+    /// The cells, and the site of each row.
     pub cells: SurveyCells,
 }
 

@@ -204,7 +204,7 @@ def test_the_path_of_the_readme_prints_what_it_shows(program, tmp_path):
     )
     output = run_tutorial("README.md", program, tmp_path, page=f"{page}\n```sh\n{variants}```\n")
     assert "finished: " in output and ",prediction,p(no),p(yes)" in output
-    assert re.search(r"ε = (2\.[89]|3)", output) and (tmp_path / "example/private/model.json").is_file()
+    assert "ε = 2.88" in output and (tmp_path / "example/private/model.json").is_file()
     simulated, between_peers = re.findall(r"^digest +(\w+)$", output, re.MULTILINE)
     assert simulated == between_peers
     losses = re.findall(r"^loss +[\d.]+ +([\d.]+) +([\d.]+) ", output, re.MULTILINE)

@@ -265,12 +265,12 @@ fn check_inputs(config: &Config, policy: &SitePolicy, plan: &RunPlan) -> Result<
 }
 
 /// Refuses a declared input that `use` does not list. Schema negotiation would only report that the site lacks it.
-fn check_declared_inputs(source: &data::DataSource, plan: &RunSpec) -> Result<(), data::DataError> {
+fn check_declared_inputs(source: &data::DataSource, spec: &RunSpec) -> Result<(), data::DataError> {
     let has_list = matches!(source, data::DataSource::Table(table) if !table.keys.only.is_empty());
-    if !has_list || plan.data.schema.is_some() {
+    if !has_list || spec.data.schema.is_some() {
         return Ok(());
     }
-    let declared = spec::schema::DeclaredVariables::from_spec(plan);
+    let declared = spec::schema::DeclaredVariables::from_spec(spec);
     let names = declared.iter().map(|(name, _)| name).filter(|name| declared.target() != Some(*name));
     data::AnalysisTables::check_names(source, names)
 }
